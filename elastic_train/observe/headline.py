@@ -24,7 +24,7 @@ def absence(run_state: RunState) -> str:
     """Say why a run has no held-out loss."""
     if not run_state.learning.subject.held_out_data:
         return _HOW_TO_EVALUATE
-    return "the first evaluation is still to come" if run_state.ended_t is None else "no evaluation was completed"
+    return "nothing was evaluated yet" if run_state.ended_t is None else "no evaluation was completed"
 
 
 def trend(losses: HeldOutLoss) -> str:
@@ -98,9 +98,7 @@ def subject(run_state: RunState) -> str:
         parts.append(f"{'begun from' if run_state.tokens_before or run_state.resumed_from else 'from'} {weights}")
     if run_state.resumed_from is not None:
         parts.append(f"resumed at step {run_state.first_step}")
-    data = [
-        f"{role}: {name}"
-        for role, name in (("data", run_subject.data), ("held out", run_subject.held_out_data))
-        if name
-    ]
+    # Only an evaluation shows that the data had enough to hold some out.
+    held_out_data = run_subject.held_out_data if run_state.learning.held_out else ""
+    data = [f"{role}: {name}" for role, name in (("data", run_subject.data), ("held out", held_out_data)) if name]
     return printable("; ".join(filter(None, [", ".join(filter(None, parts)), *data])))

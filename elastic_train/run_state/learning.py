@@ -41,7 +41,7 @@ class Subject:
     weights: str = ""
     """The folder of the starting weights, or `RANDOM_WEIGHTS`."""
     held_out_data: str = ""
-    """Empty also if the run evaluates nothing."""
+    """What the config asks for, even if the data is too small for it. Empty also if the run evaluates nothing."""
     held_out_key: str = ""
 
     @classmethod
@@ -53,8 +53,7 @@ class Subject:
     def of_config(cls, config: RunConfig) -> Self:
         """Describe a run that begins at step 0."""
         validation = config.validation
-        # How much the data can spare is known only later, and a note tells it.
-        held_out = "part of the data, if there is enough" if validation.enable else ""
+        held_out = f"{100 * validation.holdout:g} % of the documents" if validation.enable else ""
         if names_held_out_data(config):
             held_out = _dataset(validation.dataset, validation.dataset_path)
         return cls(

@@ -72,8 +72,14 @@ def test_only_a_run_without_evaluation_gets_the_holdout_hint() -> None:
     started = event(0.0, "run_started", replicas=1)
     assert "validation.holdout" in headline.held_out(RunState.of([started]))
     started |= {"held_out_data": "texts"}
-    assert headline.held_out(RunState.of([started])).endswith("the first evaluation is still to come")
+    assert headline.held_out(RunState.of([started])).endswith("nothing was evaluated yet")
     assert headline.held_out(RunState.of([started, FINISHED])).endswith("no evaluation was completed")
+
+
+def test_a_holdout_is_named_only_once_the_run_has_evaluated_on_it() -> None:
+    started = event(0.0, "run_started", replicas=1, data="texts", held_out_data="1 % of the documents")
+    assert headline.subject(RunState.of([started])) == "data: texts"
+    assert headline.subject(RunState.of([started, evaluated(0, 8.0)])) == "data: texts; held out: 1 % of the documents"
 
 
 def test_a_finished_run_says_once_what_it_learned_and_ends_with_how_to_use_it() -> None:

@@ -152,7 +152,7 @@ def test_the_losses_are_found_from_an_absolute_checkpoint_folder(tmp_path: Path)
 @pytest.mark.parametrize(
     ("settings", "named"),
     [
-        ({"enable": True}, "part of the data, if there is enough"),
+        ({"enable": True}, "1 % of the documents"),
         ({"enable": True, "dataset": "c4_test"}, "c4_test"),
         ({"enable": False}, ""),
     ],
