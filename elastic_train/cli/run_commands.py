@@ -233,7 +233,7 @@ def _require_run(run_dir: Path) -> None:
         return
     if run_dir == resolve_path(LATEST):
         raise click.UsageError(f"there is no run in {LATEST}: name a run's folder, or start a run with {PROGRAM} run")
-    raise click.UsageError(f"{run_dir}: there is no such run folder; the newest one is <job.dump_folder>/latest")
+    raise click.UsageError(f"{run_dir}: there is no such run folder; {PROGRAM} list shows the runs below {OUTPUTS}/")
 
 
 def _name_default_run(run_dir: Path) -> None:

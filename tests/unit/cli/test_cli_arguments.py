@@ -315,7 +315,7 @@ WRONG = {
     ),
     "a run folder that does not exist": (
         ["status", "nowhere"],
-        "HERE/nowhere: there is no such run folder; the newest one is <job.dump_folder>/latest",
+        "HERE/nowhere: there is no such run folder; elastic-train list shows the runs below outputs/",
     ),
     "a store in place of a run folder": (
         ["status", "s3://train/llama"],
@@ -328,11 +328,11 @@ WRONG = {
     "a report of nothing": (["report"], "there is no run in outputs/latest: "),
     "a report of a run that does not exist": (
         ["report", ".", "nowhere"],
-        "HERE/nowhere: there is no such run folder; the newest one is <job.dump_folder>/latest",
+        "HERE/nowhere: there is no such run folder; elastic-train list shows the runs below outputs/",
     ),
     "a fault for a run that does not exist": (
         ["inject", "nowhere", "--replica", "0", "--rank", "0", "--kind", "kill"],
-        "HERE/nowhere: there is no such run folder; the newest one is <job.dump_folder>/latest",
+        "HERE/nowhere: there is no such run folder; elastic-train list shows the runs below outputs/",
     ),
     "a fault without a kind": (
         ["inject", ".", "--replica", "0", "--rank", "0"],
