@@ -153,7 +153,8 @@ def _traffic(config: RunConfig, share: Share, on_cpu: bool) -> Iterator[str]:
         return
     cost_of = gradient_cost if traits.averages_gradients else diloco_cost
     if traits.is_modelled:
-        yield f"  it takes {_by_link(cost_of(config).whole_s)}"
+        if traffic.sync_host:
+            yield f"  it takes {_by_link(cost_of(config).whole_s)}"
         work = _by_cores(lambda cores: cost_of(config, cores).work_s)
         yield f"  a rank's own work on it takes {work}, if its GPU copies {BUS_GB_S} GB/s"
         if not asks_for_accelerators(config):
@@ -161,13 +162,13 @@ def _traffic(config: RunConfig, share: Share, on_cpu: bool) -> Iterator[str]:
             yield f"  without a GPU that takes {work}, at the rates in docs/measurements.json"
     elif traffic.sync_host:
         yield _transfer_line(traffic.sync_host)
-    if traits.serves_snapshots or traits.averages_gradients:
+    if config.orchestrator.replicas > 1 and (traits.serves_snapshots or traits.averages_gradients):
         yield f"a restarted replica fetches {messages.size(traffic.state_replica)} from the others, which keep training"
         yield _transfer_line(traffic.state_host)
         if traits.averages_gradients:
             steps = _count(pieces_of(config, share), "step")
             yield f"  it trains after {steps} at the earliest, as it fetches one part of the state in each step"
-        elif not config.scheduler.is_on_this_machine and config.orchestrator.replicas > 1:
+        elif not config.scheduler.is_on_this_machine:
             yield from _late_state(config, traffic.state_host)
 
 

@@ -78,7 +78,9 @@ def test_outer_state_is_listed_under_the_anchor_device():
 def test_single_replica_sends_nothing():
     alone = config(**{"orchestrator.replicas": "1"})
     assert traffic_of(alone).sync_rank == 0
-    assert "Gbit/s" not in next(line for line in shown(alone).splitlines() if "a sync sends" in line)
+    assert "(uncompressed)\n  a rank's own work on it takes" in shown(alone)
+    assert "Gbit/s" not in shown(alone)
+    assert "from the others" not in shown(alone)
 
 
 @pytest.mark.parametrize("file", sorted(CONFIGS.glob("llama3_*.toml")), ids=lambda file: file.stem)

@@ -89,7 +89,8 @@ def test_the_dry_runs_row_for_bf16_is_what_simulate_says_with_that_compression(s
 def test_a_single_replica_still_works_on_its_sync(simulate):
     alone = {"orchestrator.replicas": "1"}
     sync_s = simulate("llama3_8b", alone, "--json")["inputs"]["sync_s"]["mean_s"]
-    assert time_after("a sync sends", 400, dry_run("llama3_8b", alone)) == seconds(sync_s) != seconds(0)
+    assert re.findall(f"own work on it takes {TIME}, if", dry_run("llama3_8b", alone)) == [seconds(sync_s)]
+    assert seconds(sync_s) != seconds(0)
 
 
 def test_each_size_has_the_times_of_its_own_number_of_replicas(simulate):
