@@ -190,11 +190,6 @@ class Changes:
         readiness = {slot: report.to_json() for slot, report in self.readiness.items()}
         return {"membership": self.membership.to_json(), "progress": self.progress, "readiness": readiness}
 
-    @staticmethod
-    def from_json(value: Any) -> Changes:
-        """Parse the output of ``to_json``. Raises ValueError."""
-        return parse(Changes, value)
-
 
 @dataclass(frozen=True, kw_only=True)
 class ListedDonor:
@@ -218,11 +213,6 @@ class DonorList:
 
     def to_json(self) -> dict[str, Any]:
         return dict(_adapter(DonorList).dump_python(self))
-
-    @staticmethod
-    def from_json(value: Any) -> DonorList:
-        """Parse the output of ``to_json``. Raises ValueError."""
-        return parse(DonorList, value)
 
 
 def _newest(ours: Mapping[int, int], theirs: Mapping[int, int]) -> dict[int, int]:

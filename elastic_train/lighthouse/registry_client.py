@@ -24,6 +24,7 @@ from elastic_train.lighthouse.members import (
     ReplicaProgress,
     Retirement,
     StateReport,
+    parse,
 )
 from elastic_train.lighthouse.registry_link import Call, Link
 from elastic_train.lighthouse.versioned_state import VersionedState
@@ -192,7 +193,7 @@ class RegistryClient:
             "avoid": sorted(avoid),
         }
         try:
-            return DonorList.from_json(self._request("/donors", body, timeout_s=_DONORS_TIMEOUT_S))
+            return parse(DonorList, self._request("/donors", body, timeout_s=_DONORS_TIMEOUT_S))
         except (RequestFailed, ValueError) as error:
             logger.debug("replica %d's request for donors failed: %s", slot, error)
             return None
@@ -244,7 +245,7 @@ class RegistryClient:
 
 def _apply_changes(state: VersionedState, last_reports: Mapping[str, Any], value: Any, is_first: bool) -> list[Call]:
     """Apply changes to the local copy. On a new connection, return the reports that the registry lacks."""
-    changes = Changes.from_json(value)
+    changes = parse(Changes, value)
     state.apply(changes)
     if not is_first:
         return []

@@ -75,7 +75,6 @@ class Reallocate:
 class Retire:
     """Give the replica up; the others go on."""
 
-    level: ClassVar[str] = "retire"
     cause: str
 
 
@@ -109,7 +108,6 @@ class RequestRestore:
 class RestoreAll:
     """Restart all replicas from the last checkpoint."""
 
-    level: ClassVar[str] = "restore"
     delay_s: float
 
 
@@ -117,7 +115,6 @@ class RestoreAll:
 class Stop:
     """End the run."""
 
-    level: ClassVar[str] = "stop"
     cause: str
     reason: str
     """One line for the user."""

@@ -34,7 +34,6 @@ class StartBarrier:
         self._blocked: set[int] = set()
         self._unblocked_once: set[int] = set()
         self._must_restart_timeout = False
-        self.admitted_slots: frozenset[int] = frozenset()
 
     @property
     def is_open(self) -> bool:
@@ -94,9 +93,8 @@ class StartBarrier:
                     break
                 if not self._blocked & self._expected:
                     raise
-        self.admitted_slots = frozenset(self._ready)
         self._opened.set()
-        return self.admitted_slots
+        return frozenset(self._ready)
 
 
 class RunAttemptEnded(Exception):

@@ -18,6 +18,7 @@ from unittest.mock import patch
 import elastic_train.diloco
 from elastic_train.diloco.settings import TransferSettings
 from elastic_train.lighthouse.actor import ServerProcess
+from elastic_train.lighthouse.members import Changes, parse
 from scripts.explore import ranks, threads
 from scripts.explore.kernel import KERNEL
 from scripts.explore.stand_ins import actors, collectives, disk, hosts, http, lighthouse, model
@@ -158,7 +159,7 @@ IN_ONE_MODULE: dict[str, object] = {
     # The gate is open for data that is never late.
     "replica.data_gate.dist": SimpleNamespace(PrefixStore=_nothing),
     # The simulated link carries objects.
-    "lighthouse.registry_client.Changes.from_json": lambda changes: changes,
+    "lighthouse.registry_client.parse": lambda kind, value: value if kind is Changes else parse(kind, value),
     # These three would keep every schedule's objects for ever.
     "lighthouse.registry_client.weakref": SimpleNamespace(finalize=lambda *_: SimpleNamespace()),
     "replica.startup.rank_launch._stopping": weakref.WeakSet(),

@@ -17,7 +17,7 @@ import math
 import random
 from collections.abc import Generator, Iterator
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any
 
 import simpy
 
@@ -74,11 +74,6 @@ class _Progress:
     trained_s: float = 0.0
     """Training seconds of all replicas together."""
     tokens: float = 0.0
-
-
-class _RestoreRequest(NamedTuple):
-    cause: str
-    reason: str
 
 
 class Cluster:
@@ -156,11 +151,11 @@ class Cluster:
             if not self._lost.triggered:
                 return
             training.interrupt()
-            assert self._lost.value is not None
-            cause, reason = self._lost.value
+            request = self._lost.value
+            assert isinstance(request, RequestRestore)
             run_failure = RunFailure(
-                cause=cause,
-                reason=reason,
+                cause=request.cause,
+                reason=request.reason,
                 outer_step=self._saved.commits or None,
                 no_checkpoint_reason="there is no checkpoint to go back to",
                 healthy_s=env.now - began,
@@ -210,7 +205,7 @@ class Cluster:
 
     def _request_restore(self, cause: str, reason: str) -> None:
         if not self._lost.triggered:
-            self._lost.succeed(_RestoreRequest(cause, reason))
+            self._lost.succeed(RequestRestore(cause, reason))
 
     # -- training ----------------------------------------------------------------------------------------------------
 

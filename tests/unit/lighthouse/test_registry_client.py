@@ -2,7 +2,7 @@ from typing import Any
 
 import pytest
 
-from elastic_train.lighthouse.members import DonorList, ListedDonor
+from elastic_train.lighthouse.members import DonorList, ListedDonor, parse
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.net.http_client import RequestRefused
@@ -177,4 +177,4 @@ def test_an_invalid_request_body_is_refused(client: RegistryClient, target: str,
 )
 def test_an_invalid_donor_list_is_refused(value: Any) -> None:
     with pytest.raises(ValueError, match="invalid DonorList"):
-        DonorList.from_json(value)
+        parse(DonorList, value)

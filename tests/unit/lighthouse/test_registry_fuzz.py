@@ -66,7 +66,7 @@ def test_a_membership_is_usable_or_refused(answer: Any) -> None:
 @example({"outer_step": 3, "state_hash": INT64, "donors": [PEER]})
 def test_a_list_of_donors_fits_a_broadcast_or_is_refused(answer: Any) -> None:
     try:
-        donor_list = DonorList.from_json(answer)
+        donor_list = parse(DonorList, answer)
     except ValueError:
         return
     numbers = [

@@ -22,6 +22,7 @@ from elastic_train.lighthouse.members import (
     PeerEntry,
     Readiness,
     ReplicaProgress,
+    parse,
 )
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.lighthouse.registry_client import RegistrationRefused, RegistryClient
@@ -182,7 +183,7 @@ def test_the_changes_add_up_to_the_whole_however_many_are_sent_at_once(steps):
         original.apply(changes)
         if is_sent:
             version, delta = original.since(version)
-            copy.apply(Changes.from_json(json.loads(encode(delta.to_json()))))
+            copy.apply(parse(Changes, json.loads(encode(delta.to_json()))))
             assert (copy.membership, copy.progress) == (original.membership, original.progress)
             assert copy.readiness == original.readiness
             assert original.since(version) == (version, Changes())
@@ -207,7 +208,7 @@ def test_a_change_names_only_its_own_slot():
 )
 def test_changes_are_usable_or_refused(value):
     with suppress(ValueError):
-        VersionedState().apply(Changes.from_json(value))
+        VersionedState().apply(parse(Changes, value))
 
 
 @fuzz()

@@ -99,8 +99,8 @@ def test_consecutive_failures_escalate_from_restart_to_retirement() -> None:
 
 
 def test_the_levels_have_the_names_of_the_log() -> None:
-    assert [kind.level for kind in ESCALATION] == ["restart_in_place", "reallocate", "retire", "restore", "stop"]
-    assert RestoreAll.level == RequestRestore.level
+    assert (RestartInPlace.level, Reallocate.level) == ("restart_in_place", "reallocate")
+    assert RequestRestore.level == "restore"
 
 
 def test_restore_replaces_retirement_if_too_few_replicas_would_remain() -> None:

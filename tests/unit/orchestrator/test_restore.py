@@ -222,8 +222,9 @@ def test_a_slot_that_was_given_up_is_not_waited_for(tmp_path: Path) -> None:
         scene.slots[0].state = ReplicaState.FAILED
         scene.fail_all()
         await wait_until_ended(first)
-        second = await scene.begin()
-        assert second.barrier.admitted_slots == {1}
+        await scene.begin()
+        await until(lambda: scene.events("run_restored"), within_s=END_S)
+        assert [restored["replicas"] for restored in scene.events("run_restored")] == [[1]]
         restoring.cancel()
 
     play(scenario)

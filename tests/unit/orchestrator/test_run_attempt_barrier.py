@@ -28,7 +28,7 @@ def test_barrier_opens_once_the_last_slot_is_ready() -> None:
         await let_tasks_run()
 
         assert all(arrival.done() for arrival in arrivals)
-        assert await release == barrier.admitted_slots == {0, 1, 2}
+        assert await release == {0, 1, 2}
 
     play(3, scenario)
 
@@ -53,7 +53,6 @@ def test_barrier_stays_closed_if_too_few_slots_are_ready() -> None:
             await barrier.open_when_ready(0.01, min_slots=2)
 
         assert not barrier.is_open
-        assert barrier.admitted_slots == frozenset()
         arrival.cancel()
 
     play(3, scenario)
@@ -138,11 +137,11 @@ def test_barrier_stays_closed_without_slots() -> None:
 def test_late_slot_passes_at_once_and_is_not_among_the_admitted() -> None:
     async def scenario(barrier: StartBarrier) -> None:
         arrival = asyncio.ensure_future(barrier.arrive(0))
-        await barrier.open_when_ready(0.01, min_slots=1)
+        admitted = await barrier.open_when_ready(0.01, min_slots=1)
 
         await barrier.arrive(1)
 
         await arrival
-        assert barrier.admitted_slots == {0}
+        assert admitted == {0}
 
     play(2, scenario)
