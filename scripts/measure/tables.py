@@ -248,7 +248,7 @@ def _start(figures: Figures) -> str:
         "data. Expect more if your downloads are slow, or if you install PyPI's torch with its CUDA libraries.\n\n"
         "Once all is installed, `elastic-train run llama3_debug` finishes its first training step "
         f"{start['start_s']:.1f} s after you enter the command (the median of {len(start['starts_s'])} starts). The "
-        "very first start after a plain `pip install` takes longer, because it compiles the CPU kernels of the sync."
+        "very first start also compiles the CPU kernels of the sync, unless `make` did so when it installed."
         f"\n\nMuch of a start goes into imports (`imports`). On a machine with {figures['hardware']['imports']}, the "
         f"first step ends after {imports['start_s']:.1f} s. Importing torchtitan's trainer and nothing else takes "
         f"{imports['import_s']:.1f} s there."
