@@ -20,7 +20,7 @@ _INTRODUCTION = """\
 One TOML file configures a run. Each key is also [a flag](commands.md), `--section.key VALUE`, which overrides the file.
 An unknown key, a value of the wrong type, or keys that contradict each other are refused, with a line for each problem.
 
-The sections up to `[debug]` extend those of torchtitan v0.2.2, whose Llama files load unchanged. A key marked
+The sections up to `[debug]` extend those of torchtitan v0.2.2, whose file for Llama 3 8B loads unchanged. A key marked
 *Only with* has no effect without that setting. If you set it anyway, the run says so in a note or refuses the config.
 
 A default gives way to what you set, with a note. This holds for [timeouts](#timeouts), for
