@@ -13,7 +13,7 @@ from elastic_train import titan_fixes  # isort: skip  (must come before the rest
 
 from torchtitan.distributed.activation_checkpoint import MemoryBudgetAC
 
-from elastic_train.config import ConfigError, RunConfig, SourceConfig, key_conditions, load
+from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, SourceConfig, key_conditions, load
 from elastic_train.config.checks import check
 from elastic_train.config.keys import keys, sections
 from elastic_train.config.model.schema import SIZE_KEYS
@@ -171,7 +171,7 @@ def changes(path: str, value: Any, around: dict[str, Any]) -> bool:
     read = model_text if path.removeprefix("model.") in ("name", *SIZE_KEYS) else trained
     try:
         return read(around | {path: value}) != read(around)
-    except ConfigError:
+    except (ConfigError, EnvironmentProblem):
         return True
 
 
