@@ -26,6 +26,7 @@ MEANINGS = [
 ]
 
 
+@pytest.mark.extended
 def test_the_testbed_enforces_each_kind_of_network_policy(cluster, namespace):
     servers = start_probes(cluster, namespace, "server", {"role": "server"})
     client, _ = start_probes(cluster, namespace, "client", {"role": "client"})

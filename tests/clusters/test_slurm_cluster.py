@@ -69,7 +69,9 @@ SITE = {
     "SCANCEL_INTERACTIVE": "true",
     "SLURM_TIME_FORMAT": "relative",
 }
-on_both = pytest.mark.parametrize("slurm", ["installed", "newer"], indirect=True)
+on_both = pytest.mark.parametrize(
+    "slurm", ["installed", pytest.param("newer", marks=pytest.mark.extended)], indirect=True
+)
 on_newer = pytest.mark.parametrize("slurm", ["newer"], indirect=True)
 
 

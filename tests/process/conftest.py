@@ -40,11 +40,6 @@ def after_import(module: str, code: str) -> str:
     return _AFTER_IMPORT.format(module=module, code=code)
 
 
-def slow_after_first(*cases: str) -> list[object]:
-    """Return parameters of a test, of which `make test` runs only the first."""
-    return [cases[0], *(pytest.param(case, marks=pytest.mark.slow) for case in cases[1:])]
-
-
 def server_prefix(fork_server: psutil.Process) -> tuple[str, ...]:
     """Return the words before a command that make its run use this fork server."""
     socket = next(word for word in fork_server.cmdline() if word.endswith(".sock"))

@@ -17,7 +17,7 @@ from elastic_train.config import load_config
 from elastic_train.process_setup import rank_log_path
 from scripts.testbed.launched_run import LaunchedRun, config_path
 from scripts.testbed.simulated_device.machine import SimulatedMachine
-from tests.process.conftest import Launch, slow_after_first
+from tests.process.conftest import Launch
 from tests.support.event_logs import check_invariants, named
 from tests.support.fake_step import counted_bytes
 from tests.support.layouts import PIPELINE, train_layouts
@@ -126,7 +126,15 @@ CASES = {
 }
 
 
-@pytest.mark.parametrize("case", slow_after_first(*CASES))
+def marks_of(case: str) -> list[pytest.MarkDecorator]:
+    """`make test` runs the first case. CI adds one for each further vendor, way of averaging and engine."""
+    if case == next(iter(CASES)):
+        return []
+    is_further = "pipeline" in case or "nccl2" in case
+    return [pytest.mark.slow, *[pytest.mark.extended] * is_further]
+
+
+@pytest.mark.parametrize("case", [pytest.param(case, marks=marks_of(case)) for case in CASES])
 def test_a_replica_returns_from_a_kill(launch: Launch, simulated: Simulated, case: str) -> None:
     machine, settings = CASES[case]
     run = start(launch, simulated(**machine, memory=estimate_of(settings)), settings)

@@ -52,6 +52,7 @@ def own_temporary_folder(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         yield Path(folder)
 
 
+@pytest.mark.extended
 def test_every_accelerator_syncs_and_trains_the_configs_model(tmp_path: Path, simulated, own_temporary_folder) -> None:
     flags = (*EXPERTS, "--diloco.backend", "nccl", *only(*CHECKS[:-1]))
 

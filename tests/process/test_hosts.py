@@ -144,6 +144,7 @@ def check_the_move(run: LaunchedRun, old: str, new: str) -> None:
 
 
 @pytest.mark.timeout(2 * END_S)
+@pytest.mark.extended
 def test_hosts_die_are_added_and_removed_and_only_the_last_commit_outlives_the_controller(
     network: HostNetwork, launch: OnHosts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

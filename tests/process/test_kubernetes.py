@@ -52,6 +52,8 @@ def run(api: KubeApi, kubelet: Kubelet, network: HostNetwork, tmp_path: Path) ->
     assert not started.end()
 
 
+@pytest.mark.slow
+@pytest.mark.extended
 def test_a_pod_is_deleted_under_the_run_and_its_replica_comes_back(api, kubelet, run, network):
     wait_for_joint_commit(run)
     assert sorted(api.names("secrets")) == sorted(pod.rsplit("-", 1)[0] for pod in api.names("pods"))

@@ -91,6 +91,7 @@ def notebook(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fork_server: psuti
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_a_notebook_trains_interrupts_resumes_stops_and_exports(notebook: Notebook, tmp_path: Path) -> None:
     output = notebook.run("result = elastic_train.run(config)")
     assert "step 4/4" in output

@@ -216,6 +216,7 @@ def serve(stack: contextlib.ExitStack, command: Sequence[str], console: Path, re
 
 
 @pytest.mark.timeout(2 * END_S)
+@pytest.mark.extended
 def test_a_run_trains_over_wireguard_and_a_stranger_reaches_no_port(network: HostNetwork, tmp_path: Path) -> None:
     search_path = f"{os.environ['PATH']}:/usr/sbin"
     if missing := ssh.missing() + [

@@ -180,6 +180,7 @@ def test_unlike_processors_and_releases_share_no_cache_file(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_kernels_for_the_oldest_processor_give_the_same_probe_without_a_cache(tmp_path):
     (blocked := tmp_path / "a file").touch()
     program = "import torch; from elastic_train.diloco.arithmetic import probe; print(probe(torch.device('cpu')))"

@@ -238,6 +238,7 @@ def test_the_command_tells_what_failed(
 
 @pytest.mark.parametrize("trouble", ["rename", FLIP])
 @pytest.mark.slow
+@pytest.mark.extended
 def test_a_trial_in_real_processes_passes(trouble: str, tmp_path: Path) -> None:
     plan = draw(trouble, 0)
 

@@ -54,6 +54,7 @@ def test_no_schedule_breaks_a_promise(seeds):
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_a_failure_is_shrunk_and_replays_from_its_seed_in_any_process():
     bug = ("--bug", "heal_keeps_the_read_position")
     code, found = explore(*bug, "--seconds", 60, "--failures", 1, "--jobs", 2)

@@ -113,6 +113,7 @@ def named(outcome, name):
     return [event for event in outcome.events if event["event"] == name]
 
 
+@pytest.mark.extended
 def test_a_trace_does_not_depend_on_the_schedules_before_it(in_own_process):
     forwards, backwards = in_own_process(traces_in_both_orders, range(40))
 

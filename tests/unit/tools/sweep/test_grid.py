@@ -205,6 +205,7 @@ def test_labels_are_short_but_unambiguous():
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_the_points_know_the_size_of_a_wrapped_model(monkeypatch):
     monkeypatch.chdir(EXAMPLE)
     grid = make_grid(EXAMPLE / "recurrent.toml", {"optimizer.lr": "0.01,0.02"}, {})
@@ -214,6 +215,7 @@ def test_the_points_know_the_size_of_a_wrapped_model(monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_each_folder_of_weights_is_tried(tmp_path):
     for name in ("whole", "empty"):
         publish(tmp_path / name, {"model_type": "mistral", **SIZES})
