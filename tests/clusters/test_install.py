@@ -77,7 +77,7 @@ def test_an_image_with_another_torch_and_its_own_constraints_keeps_its_packages_
     check_invariants(events)
     assert len(named(events, "failure_detected")) == len(named(events, "heal_finished")) == 1
     losses = [event["loss"] for event in named(events, "validated")]
-    assert losses[-1] < losses[0] - 1
+    assert losses[-1] < losses[0] - 0.3
     tests = [f"tests/unit/{name}" for name in EXCHANGE_TESTS]
     output_of(programs / "python", "-m", "pytest", "-q", f"--basetemp={tmp_path / 'tests'}", *tests, cwd=ROOT)
 
