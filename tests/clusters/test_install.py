@@ -1,6 +1,7 @@
 """pip installs from a git URL into environments that are not ours."""
 
 import json
+import shutil
 import subprocess
 import sys
 from importlib.metadata import version
@@ -50,11 +51,13 @@ def versions(programs: Path) -> dict[str, str]:
 
 
 def test_an_image_with_another_torch_and_its_own_constraints_keeps_its_packages_and_trains(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
     programs, source = tmp_path / "image" / "bin", copy_source(tmp_path / "source")
     commit_all(source)
     output_of(sys.executable, "-m", "venv", programs.parent)
+    # It takes 6 GB, and pytest keeps the folders of several sessions.
+    request.addfinalizer(lambda: shutil.rmtree(programs.parent))
     # Python compiles the small part that is imported.
     install = (programs / "pip", "install", "--no-compile")
     monkeypatch.delenv("PYTHONDONTWRITEBYTECODE", raising=False)

@@ -12,6 +12,7 @@ from elastic_train.data.host_cache.preparation import ensure_tokenizer
 from elastic_train.data.tokenization.encoder import Encoder, chat_template_of
 from elastic_train.data.tokenization.tokenizer import Tokenizer, copy_tokenizer, export_tokenizer
 from tests.support.chat_templates import CONVERSATIONS, chat, expected
+from tests.support.skipping import skip_outside_ci
 
 SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"
 TURN = "{{'<|im_start|>' + message['role'] + '\n' + message['content'] + '<|im_end|>' + '\n'}}"
@@ -31,7 +32,7 @@ def prepare(model: str, home: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[Pa
     try:
         snapshot_download(model, local_dir=home / "public", allow_patterns=["*.json", "merges.txt"])
     except OSError as error:
-        pytest.skip(f"{model} cannot be downloaded: {error}")
+        skip_outside_ci(f"{model} cannot be downloaded: {error}")
     copy_tokenizer(home / "public", home / "run")
     export_tokenizer(home / "run", home / "out")
     return home / "public", home / "out"
