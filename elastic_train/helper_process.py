@@ -30,6 +30,7 @@ from elastic_train import runtime
 
 _CLEANUP_S = 5.0
 """How long an interrupted function may clean up."""
+_WAKE_S = 0.2
 _GONE_S = 1.0
 """How long a killed helper is waited for. One that hangs in a driver or on a disk does not die."""
 _PROGRESS, _RESULT, _PROBLEM, _CRASH = range(4)
@@ -198,7 +199,9 @@ class Parent:
         self.has_hung_up.set()
         # As KeyboardInterrupt, it lets the function remove what is half written. SIGTERM is blocked on a remote host.
         runtime.Timer(linger_s, os.kill, [os.getpid(), signal.SIGINT]).start()
-        # Python misses a signal that comes just before a blocking call, and a stalled disk may never return from that.
+        # Python overlooks a signal that comes just before a blocking call, until a further one interrupts that call.
+        runtime.Timer(linger_s + _WAKE_S, os.kill, [os.getpid(), signal.SIGURG]).start()
+        # No signal interrupts a call to a stalled disk.
         runtime.Timer(linger_s + _CLEANUP_S, _kill_own_group).start()
 
 
@@ -212,6 +215,7 @@ def main() -> None:
     # A background job inherits an ignored SIGINT. And a terminal would stop a helper that asks it for a password.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGTTIN, signal.SIG_IGN)
+    signal.signal(signal.SIGURG, lambda *_: None)
     Parent(connection)._serve(sys.argv[1], float(sys.argv[2]))
 
 

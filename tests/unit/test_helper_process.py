@@ -152,14 +152,22 @@ def test_a_helper_outlives_the_thread_that_started_it_and_gets_no_ctrl_c() -> No
         assert helper.call("result = os.getpgrp()") != os.getpgrp()
 
 
-@pytest.mark.parametrize("misses_its_signal", [False, True])
-def test_a_helper_and_its_children_end_when_the_parent_is_killed(misses_its_signal: bool) -> None:
-    deaf = "signal.signal(signal.SIGINT, signal.SIG_IGN); helper_process._CLEANUP_S = 0.1; " * misses_its_signal
-    with running(PARENT, CLEANS_UP.format(deaf + WITH_A_CHILD), 0) as parent:
+@pytest.mark.parametrize(
+    ("preparation", "cleans_up"),
+    [
+        pytest.param("", True, id="interrupted"),
+        pytest.param("signal.siginterrupt(signal.SIGINT, False); ", True, id="overlooks the first signal"),
+        pytest.param(
+            "signal.signal(signal.SIGINT, signal.SIG_IGN); helper_process._CLEANUP_S = 0.1; ", False, id="deaf"
+        ),
+    ],
+)
+def test_a_helper_and_its_children_end_when_the_parent_is_killed(preparation: str, cleans_up: bool) -> None:
+    with running(PARENT, CLEANS_UP.format(preparation + WITH_A_CHILD), 0) as parent:
         pidfds = watch(parent.stdout.readline())
         parent.kill()
         assert all_end(pidfds)
-    assert Path("cleaned").exists() != misses_its_signal
+    assert Path("cleaned").exists() == cleans_up
 
 
 def test_a_helper_that_may_linger_finishes_after_the_parent_is_killed() -> None:
