@@ -86,7 +86,7 @@ def test_a_replica_returns_from_each_kind_of_fault_and_no_other_fails(launch: La
 @pytest.mark.slow
 @pytest.mark.timeout(2 * END_S)
 @pytest.mark.extended
-def test_peers_of_a_rank_that_stops_in_the_reduction_wait_for_one_operation_and_go_on(launch: Launch) -> None:
+def test_peers_of_a_rank_that_stops_in_the_reduction_give_it_up_and_commit_once_it_is_dead(launch: Launch) -> None:
     # The reduction must have more than one bucket, or it is over when the first is.
     buckets = ("--model.flavor", "debugmodel", "--diloco.bucket_mb", "1", *LEISURELY)
     patient = ("--recovery.silence_timeout_s", "20", "--diloco.timeout_s", "5")
@@ -100,16 +100,12 @@ def test_peers_of_a_rank_that_stops_in_the_reduction_wait_for_one_operation_and_
     assert (failure["replica"], failure["cause"]) == (2, "hang")
     assert "state: T (stopped)" in stacks_of(run, failure)
 
-    # They did not need its end for that: they had committed without it before the hang was detected.
-    before = [e for e in run.events() if e["t"] < failure["t"]]
+    # The operation's timeout frees them. But only its end proves that it will not commit that step by itself.
     for slot in (0, 1):
-        retried, committed = (
-            [e for e in before if (e["event"], e.get("replica"), e.get("outer_step")) == (name, slot, outer_step)]
-            for name, outer_step in (("sync_retried", 2), ("sync_committed", 2))
-        )
-        assert retried
-        assert [e["participants"] for e in committed] == [[0, 1]]
-        assert retried[0]["t"] < committed[0]["t"]
+        retried = named(run, "sync_retried", replica=slot, outer_step=2)[0]
+        (committed,) = named(run, "sync_committed", replica=slot, outer_step=2)
+        assert "timed out after 5 s" in retried["error"]
+        assert retried["t"] < failure["t"] < committed["t"]
 
 
 # Python imports it at the start of each process.
