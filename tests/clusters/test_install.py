@@ -81,6 +81,8 @@ def test_an_image_with_another_torch_and_its_own_constraints_keeps_its_packages_
     assert len(named(events, "failure_detected")) == len(named(events, "heal_finished")) == 1
     losses = [event["loss"] for event in named(events, "validated")]
     assert losses[-1] < losses[0] - 0.3
+    # The stored config has every key, which a resume and an export must read.
+    output_of(programs / "elastic-train", "run", "run/config.toml", "--dry_run")
     tests = [f"tests/unit/{name}" for name in EXCHANGE_TESTS]
     output_of(programs / "python", "-m", "pytest", "-q", f"--basetemp={tmp_path / 'tests'}", *tests, cwd=ROOT)
 
