@@ -119,8 +119,8 @@ class _ThreadMonitor(read_monitor.ReadMonitor):
             self._wait_until_wanted()
         self._process_monitor.report_reading(record)
 
-    def report_skipped(self, record: str) -> None:
-        self._process_monitor.report_skipped(record)
+    def note(self, text: str) -> None:
+        self._process_monitor.note(text)
 
     @contextmanager
     def wait_for_remote(self, source: str) -> Iterator[None]:

@@ -25,8 +25,8 @@ class ReadMonitor:
         record from here. It costs about a microsecond.
         """
 
-    def report_skipped(self, record: str) -> None:
-        """Report that the reader skipped a record of ``skipped``."""
+    def note(self, text: str) -> None:
+        """Tell the user something about the data. A reader may repeat it, and the run shows it once."""
 
     @contextmanager
     def wait_for_remote(self, source: str) -> Iterator[None]:
@@ -61,7 +61,7 @@ def begin_record(record: str) -> bool:
     """Report that a reader has come to a record, and return whether to read it."""
     monitor = current()
     if record in monitor.skipped:
-        monitor.report_skipped(record)
+        monitor.note(f"skipped {record}: a replica died twice at it")
         return False
     monitor.report_reading(record)
     return True

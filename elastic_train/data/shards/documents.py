@@ -349,6 +349,11 @@ class Documents:
                 raise DataError(
                     f'{name} has no conversation in its "{self._selection.column}" field: {error}'
                 ) from error
+        elif self._is_chat and text:
+            read_monitor.current().note(
+                f'{self._name} has strings in "{self._selection.column}" that are no conversations: '
+                "they are trained on as plain text, and all their tokens count in the loss"
+            )
         if text is not None and not isinstance(text, str):
             raise DataError(
                 f'{name} has no text in its "{self._selection.column}" field: {str(record)[:200]}; '

@@ -132,7 +132,7 @@ class RankMonitor(ReadMonitor):
         self._heartbeat = heartbeat
         self._events = events
         self._waits = WaitLog(events, clock)
-        self._logged_skips: set[str] = set()
+        self._notes: set[str] = set()
         self._blames_records = True
 
     def report_reading(self, record: str) -> None:
@@ -143,11 +143,11 @@ class RankMonitor(ReadMonitor):
         self._blames_records = False
         self._heartbeat.set_data_record("")
 
-    def report_skipped(self, record: str) -> None:
-        # Log it once, although each epoch skips it again.
-        if record not in self._logged_skips:
-            self._logged_skips.add(record)
-            self._events.emit("note", text=f"skipped {record}: a replica died twice at it")
+    def note(self, text: str) -> None:
+        # Each epoch repeats it. The controller drops the copies of the other ranks.
+        if text not in self._notes:
+            self._notes.add(text)
+            self._events.emit("note", text=text, once=[text, 0])
 
     @contextmanager
     def wait_for_remote(self, source: str) -> Iterator[None]:

@@ -179,19 +179,22 @@ def test_position_of_another_dataset_is_refused(start: ShardPosition) -> None:
         stream.draw()
 
 
+SKIPPED = "skipped dataset, record 2: a replica died twice at it"
+
+
 class Reports(read_monitor.ReadMonitor):
     """Writes down what is reported."""
 
     def __init__(self, *skipped: str) -> None:
         self.skipped = frozenset(skipped)
         self.read: list[str] = []
-        self.over: list[str] = []
+        self.notes: list[str] = []
 
     def report_reading(self, record: str) -> None:
         self.read.append(record)
 
-    def report_skipped(self, record: str) -> None:
-        self.over.append(record)
+    def note(self, text: str) -> None:
+        self.notes.append(text)
 
 
 def test_records_are_reported_as_read_or_as_skipped(
@@ -207,11 +210,11 @@ def test_records_are_reported_as_read_or_as_skipped(
 
     assert [text(stream.draw()) for _ in range(2)] == ["abc", "def"]
     assert reports.read == ["dataset, record 1", "", "dataset, record 3", ""]
-    assert reports.over == ["dataset, record 2"]
+    assert reports.notes == [SKIPPED]
 
     # In another epoch's order, and from a position within the record that is skipped now.
     assert {text(stream.draw()) for _ in range(2)} == {"abc", "def"}
-    assert reports.over == ["dataset, record 2"] * 2
+    assert reports.notes == [SKIPPED] * 2
     inside = ShardStream(shard, CharTokenizer(), seq_len=4, start=ShardPosition(0, 1, 4, 2))
     assert text(inside.draw()) == "def"
 
@@ -226,7 +229,7 @@ def test_a_record_without_a_text_is_named_and_can_be_skipped(monkeypatch: pytest
     assert stream.draw() is not None
     with pytest.raises(DataError, match='dataset, record 3 has no text in its "text" field'):
         stream.draw()
-    assert (reports.over, reports.read[-1]) == (["dataset, record 2"], "dataset, record 3")
+    assert (reports.notes, reports.read[-1]) == ([SKIPPED], "dataset, record 3")
 
 
 def test_data_that_has_changed_is_no_fault_of_a_record(monkeypatch: pytest.MonkeyPatch) -> None:

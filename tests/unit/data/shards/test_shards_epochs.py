@@ -14,6 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from elastic_train.config import DataLoaderConfig, EnvironmentProblem
+from elastic_train.data import read_monitor
 from elastic_train.data.host_cache.stored_texts import StoredTexts, write_offsets
 from elastic_train.data.host_cache.token_counts import count_text
 from elastic_train.data.loader import held_out_loader
@@ -293,7 +294,9 @@ def test_a_stream_of_one_row_for_each_reader_feeds_them_all(tmp_path, seed):
     assert [sum(rows[reader::4]) for reader in range(4)] == [1] * 4
 
 
-def test_plain_texts_in_a_streamed_column_of_messages_are_read_as_any_texts(tmp_path, tokenizer):
+def test_prose_in_a_streamed_column_of_messages_is_read_as_any_text_with_a_note(tmp_path, tokenizer, monkeypatch):
+    notes = set()
+    monkeypatch.setattr(read_monitor.current(), "note", notes.add)
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "a.jsonl").write_text(
         "".join(f"{json.dumps({'messages': text})}\n" for text in ("7 8 9", None))
@@ -306,7 +309,11 @@ def test_plain_texts_in_a_streamed_column_of_messages_are_read_as_any_texts(tmp_
         (loader,) = loaders_of(config, replace(pin_data(config), training=(source,)))
         return inputs_of(take(loader, 2))
 
-    assert inputs(is_chat=True) == inputs(is_chat=False)
+    as_text = inputs(is_chat=False)
+    assert not notes
+    assert inputs(is_chat=True) == as_text
+    (note,) = notes
+    assert note.startswith(f'{stream.name} has strings in "messages" that are no conversations')
 
 
 @pytest.mark.parametrize(

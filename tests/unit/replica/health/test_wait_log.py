@@ -60,13 +60,11 @@ def test_a_read_from_a_hub_has_a_phase_of_its_own_and_blames_no_record(
     assert logged(tmp_path) == []
 
 
-def test_a_skipped_record_is_logged_once(
-    tmp_path: Path, heartbeat: Heartbeat, events: EventWriter, clock: ManualClock
-) -> None:
+def test_a_note_is_logged_once(tmp_path: Path, heartbeat: Heartbeat, events: EventWriter, clock: ManualClock) -> None:
     monitor = RankMonitor(heartbeat, events, clock, frozenset({RECORD}))
     for _ in range(2):
-        monitor.report_skipped(RECORD)
-    assert logged(tmp_path) == [{"event": "note", "text": f"skipped {RECORD}: a replica died twice at it"}]
+        monitor.note("a remark")
+    assert logged(tmp_path) == [{"event": "note", "text": "a remark", "once": ["a remark", 0]}]
 
 
 def test_a_wait_is_logged_once_it_lasts_and_again_when_its_reason_changes(
