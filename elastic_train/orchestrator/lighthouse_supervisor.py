@@ -97,11 +97,11 @@ class LighthouseProcess:
                 raise EnvironmentProblem("the sync coordinator does not start: see logs/ in the run folder") from error
             if settings.address:
                 raise EnvironmentProblem(
-                    f"the registry of the replicas cannot listen on {settings.host}: "
+                    f"the sync coordinator cannot listen on {settings.host}: "
                     "set lighthouse.host to an address of this machine"
                 ) from error
             raise EnvironmentProblem(
-                f"the Lighthouse cannot listen on {settings.host}:{ports.lighthouse}: "
+                f"the sync coordinator cannot listen on {settings.host}:{ports.lighthouse}: "
                 "set lighthouse.port to a free port, or to 0 for any"
             ) from error
         if gate_tls(settings) is not None:

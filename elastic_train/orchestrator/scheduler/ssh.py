@@ -109,7 +109,7 @@ class SshScheduler(WorkerScheduler):
     async def _try_allocate(self, name: str) -> Allocation:
         while True:
             if not self._hosts.has_room(self._config.orchestrator.hosts_per_replica):
-                self._note(f"{name} waits for a free host: add one with `elastic-train hosts --add HOST`")
+                self._note(f"{name} waits for a free host: name one after `elastic-train hosts --add`")
             allocation = await super()._try_allocate(name)
             # A host may have been removed while its worker started.
             if not any(map(self.is_leaving, allocation.host_names)):

@@ -121,7 +121,8 @@ def hang_reason(
     """
     excused_until = min(stalled_at, sample.progress_at + timeouts.progress_s[Phase.DATA])
     silent_s, stuck_s = now - sample.alive_at, now - sample.progress_at
-    where = f"in phase {sample.phase.name.lower()} at step {sample.step}"
+    activity = "while waiting for peers" if sample.phase is Phase.QUORUM else f"in phase {sample.phase.name.lower()}"
+    where = f"{activity} at step {sample.step}"
     if min(silent_s, now - excused_until) > timeouts.of_silence(sample.phase):
         return f"ran no Python code for {silent_s:.1f} s {where} (stopped, or something holds the GIL)"
     timeout = timeouts.progress_s.get(sample.phase)

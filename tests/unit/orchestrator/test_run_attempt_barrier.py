@@ -134,7 +134,7 @@ def test_barrier_stays_closed_without_slots() -> None:
     play(1, scenario)
 
 
-def test_late_slot_passes_at_once_and_is_not_among_the_admitted() -> None:
+def test_late_slot_passes_at_once() -> None:
     async def scenario(barrier: StartBarrier) -> None:
         arrival = asyncio.ensure_future(barrier.arrive(0))
         admitted = await barrier.open_when_ready(0.01, min_slots=1)

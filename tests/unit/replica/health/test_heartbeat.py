@@ -66,7 +66,7 @@ WAITS = "sys.stdin.read()"
         (Phase.EVALUATE, 299.0, 0.2, None),
         (Phase.EVALUATE, 301.0, 0.2, "made no progress for 301.0 s in phase evaluate at step 7"),
         (Phase.QUORUM, 79.0, 0.2, None),
-        (Phase.QUORUM, 81.0, 0.2, "made no progress for 81.0 s in phase quorum at step 7"),
+        (Phase.QUORUM, 81.0, 0.2, "made no progress for 81.0 s while waiting for peers at step 7"),
         (Phase.DATA, 3599.0, 0.2, None),
         (Phase.DATA, 3601.0, 0.2, "made no progress for 3601.0 s in phase data at step 7"),
         (Phase.IDLE, 9000.0, 0.2, None),
