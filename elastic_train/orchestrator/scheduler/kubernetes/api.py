@@ -26,7 +26,7 @@ from elastic_train.orchestrator.scheduler.kubernetes.objects import MESH_GROUP, 
 
 MISSING = (
     'scheduler.kind = "kubernetes" needs the Kubernetes client, which is not installed: '
-    "pip install 'kubernetes>=34.1'"
+    "pip install 'kubernetes>=37,<38'"
 )
 
 _TIMEOUT_S = (4.0, 10.0)

@@ -363,7 +363,7 @@ def test_the_check_tells_what_is_missing(api, make_queue, tmp_path, monkeypatch)
     with pytest.raises(EnvironmentProblem, match=r"scheduler\.kubernetes\.kubeconfig"):
         make_queue(kubeconfig=str(tmp_path / "none")).check()
     monkeypatch.setitem(sys.modules, "kubernetes", None)
-    with pytest.raises(EnvironmentProblem, match=r"pip install 'kubernetes>=34.1'"):
+    with pytest.raises(EnvironmentProblem, match=r"pip install 'kubernetes>=37,<38'"):
         make_queue().check()
 
 
