@@ -19,5 +19,8 @@ def in_own_process() -> Iterator[Callable[..., Any]]:
 
     It ends with the module, as a later process test would take it for one that a run has left behind.
     """
-    with multiprocessing.get_context("spawn").Pool(1) as pool:
+    context = multiprocessing.get_context("forkserver")
+    # Or each module's process would import torch again.
+    context.set_forkserver_preload(["tests.support.stages"])
+    with context.Pool(1) as pool:
         yield lambda function, *arguments: pool.apply(function, arguments)
