@@ -21,7 +21,7 @@ from elastic_train.replica.weights.loading import load_weights
 from scripts.testbed.launched_run import LaunchedRun
 from tests.support.event_logs import named
 from tests.support.skipping import skip_outside_ci
-from tests.support.whole_runs import wait_for_losses
+from tests.support.whole_runs import as_flags, wait_for_losses
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 CONFIG = """
@@ -36,6 +36,13 @@ lighthouse.min_replicas = 2
 recovery.standby = false
 orchestrator = {{ replicas = 2, procs_per_replica = 1 }}
 """
+IN_LESS_MEMORY = {
+    "recovery.standby": "false",
+    "peer_ckpt.snapshots": 1,
+    "checkpoint.interval": 1000,
+    "checkpoint.last_save_model_only": "true",
+}
+"""Without these the run takes 22 GB, which leaves none for a second test."""
 
 
 @pytest.fixture
@@ -90,15 +97,15 @@ def loss_on(texts: list[str], model: str | Path) -> float:
 @pytest.mark.extended
 @pytest.mark.parametrize("name", [MODEL, "openai-community/gpt2"])
 def test_the_config_of_init_improves_a_public_model_through_a_kill(name: str, public: Path, tmp_path: Path) -> None:
-    """It needs 22 GB of memory."""
     unseen = [topics[topic] for topic in ("debugger", "formatstrings", "import", "execmodel")]
     (texts := tmp_path / "texts").mkdir()
     for topic in (topic for topic, text in topics.items() if not any(text in other for other in unseen)):
         (texts / f"{topic}.txt").write_text(topics[topic], encoding="utf-8")
     config = str(tmp_path / "run.toml")
-    assert cli.main(["init", config, "--weights", name, "--data", str(texts)], standalone_mode=False) == 0
+    words = ["init", config, "--weights", name, "--data", str(texts), "--steps", "30"]
+    assert cli.main(words, standalone_mode=False) == 0
 
-    run = LaunchedRun(config, tmp_path / "run")
+    run = LaunchedRun(config, tmp_path / "run", as_flags(IN_LESS_MEMORY))
     try:
         run.wait_for_event("sync_committed", 900)
         psutil.Process(run.wait_for_event("procs_started", 1, lambda event: event["replica"] == 1)["pids"][0]).kill()
