@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
+import pyarrow.json
 import pyarrow.parquet as pq
 import pytest
 from hypothesis import given
@@ -31,6 +32,11 @@ STORED = [
 FORMATS = ["a.jsonl", "a.json", "a.csv", "a.parquet", "a.arrow"]
 
 
+def table_of(records: list[dict[str, Any]]) -> pa.Table:
+    """Older releases of pyarrow sort the fields of Python's objects, but not those of JSON."""
+    return pyarrow.json.read_json(pa.BufferReader("\n".join(map(json.dumps, records)).encode()))
+
+
 def write(path: Path, rows: list[Any], column: str = "messages") -> Path:
     records = [{"id": 1, column: row} for row in rows]
     if path.suffix == ".jsonl":
@@ -41,9 +47,9 @@ def write(path: Path, rows: list[Any], column: str = "messages") -> Path:
         with path.open("w", newline="") as file:
             csv.writer(file).writerows([("id", column), *((1, json.dumps(row) if row else "") for row in rows)])
     elif path.suffix == ".parquet":
-        pq.write_table(pa.Table.from_pylist(records), path)
+        pq.write_table(table_of(records), path)
     else:
-        table = pa.Table.from_pylist(records)
+        table = table_of(records)
         with pa.ipc.new_stream(path, table.schema) as stream:
             stream.write_table(table)
     return path
@@ -174,7 +180,7 @@ MESSAGES = st.fixed_dictionaries(
 @fuzz(50)
 @given(rows=st.lists(st.lists(MESSAGES, min_size=1, max_size=3), min_size=1, max_size=3))
 def test_fuzz_a_table_changes_no_conversation(rows: list[list[dict[str, Any]]]) -> None:
-    stored = [conversation_text(row) for row in pa.array(rows).to_pylist()]
+    stored = [conversation_text(row) for row in table_of([{"row": row} for row in rows])["row"].to_pylist()]
 
     assert stored == [conversation_text(row) for row in rows]
     assert [json.loads(text) for text in stored] == rows

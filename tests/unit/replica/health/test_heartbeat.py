@@ -86,9 +86,9 @@ def test_silence_is_a_hang_in_every_phase_with_a_longer_timeout_at_startup(phase
     sample = HeartbeatSample(phase=phase, step=7, progress_at=NOW - silent_s, alive_at=NOW - silent_s)
 
     assert hang_reason(replace(sample, alive_at=sample.alive_at + 1), NOW, BUDGETS) is None
+    activity = "while waiting for peers" if phase is Phase.QUORUM else f"in phase {phase.name.lower()}"
     assert hang_reason(sample, NOW, BUDGETS) == (
-        f"ran no Python code for {silent_s} s in phase {phase.name.lower()} at step 7 "
-        "(stopped, or something holds the GIL)"
+        f"ran no Python code for {silent_s} s {activity} at step 7 (stopped, or something holds the GIL)"
     )
 
 

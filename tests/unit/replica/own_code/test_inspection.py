@@ -150,7 +150,11 @@ def test_a_models_sizes_are_found_and_stored():
         ),
     ],
 )
-def test_a_broken_contract_is_refused_with_its_cause(flags: dict[str, str], text: str):
+def test_a_broken_contract_is_refused_with_its_cause(flags: dict[str, str], text: str, monkeypatch: pytest.MonkeyPatch):
+    # With a torch for GPUs, a pass that fails on the CPU gives only a note.
+    monkeypatch.setattr("torch.version.cuda", None)
+    monkeypatch.setattr("torch.version.hip", None)
+
     with pytest.raises(ConfigError, match=text):
         inspected_here(**flags)
 

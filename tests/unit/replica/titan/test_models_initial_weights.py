@@ -163,7 +163,9 @@ def test_the_config_refuses_what_fsdp_cannot_shard(ranks: int, degrees: dict[str
     )
     assert bool(unsupported_layout(config)) == is_refused
 
-    outcome = pytest.raises(NotImplementedError, match="uneven sharding") if is_refused else contextlib.nullcontext()
+    # torch 2.16 shards these too. The config cannot know the torch of the hosts.
+    fails = is_refused and torch.__version__ < "2.16"
+    outcome = pytest.raises(NotImplementedError, match="uneven sharding") if fails else contextlib.nullcontext()
     with outcome, drawn(ranks, 0, model="qwen3 tiny_moe", **degrees):
         pass
 

@@ -8,6 +8,7 @@ from importlib.metadata import version
 from pathlib import Path
 
 import pytest
+import torch
 
 from elastic_train.clock import SystemClock
 from elastic_train.config import RunConfig, load_config
@@ -147,7 +148,8 @@ def test_probe_imports_the_installed_libraries():
     result = run_probe(within_s=120.0)
     assert result.failures == {}
     assert result.torch.startswith(version("torch"))
-    assert result.build == "CPU" or result.accelerators
+    assert (result.cuda or None, result.rocm or None) == (torch.version.cuda, torch.version.hip)
+    assert len(result.accelerators) == torch.cuda.device_count()
 
 
 def use_torch(folder: Path, monkeypatch: pytest.MonkeyPatch, code: str) -> None:
