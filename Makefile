@@ -23,7 +23,7 @@ ELASTIC_TORCH ?= torch==2.13.0
 CONSTRAINTS   ?= constraints.txt
 CONFIG        ?= configs/llama3_debug.toml
 ARGS          ?=
-WORKERS       ?= 2
+WORKERS       ?= $(if $(filter test,$@),3,2)
 SHARE         ?= none
 PYTEST_ARGS   ?=
 
@@ -93,6 +93,7 @@ run: $(RUNNABLE)
 
 # pytest comes last: its closing line is the verdict.
 # The first worker begins with the whole runs, which share its fork server. The others take over its unit tests.
+# These tests wait a quarter of the time, so two cores serve three workers.
 test: $(INSTALLED)
 	@$(MAKE) --no-print-directory --jobs 2 --output-sync types lint imports docs-check
 	$(BIN)/python -m pytest -n $(WORKERS) --dist worksteal $(if $(findstring ::,$(PYTEST_ARGS)),,-m 'not slow') $(PYTEST_ARGS)

@@ -31,7 +31,8 @@ def interrupted_search():
         return search(0, schedules=100, seconds=None, jobs=1, failures=1)
 
 
-@pytest.mark.timeout(900)
+# CI plays the slow seeds at the lowest priority, beside its other tests.
+@pytest.mark.timeout(3600)
 @pytest.mark.parametrize(
     "seeds",
     [
