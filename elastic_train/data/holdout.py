@@ -105,7 +105,7 @@ class Holdout:
         else:
             amount = f"{len(self.rows)} of the {self.documents} documents of {key}"
             amount += f" ({100 * self.text_share:.2g} % of its text)"
-        return f"{KEY} keeps {amount} out of training"
+        return f"{KEY} excludes {amount} from training"
 
 
 NOTHING = Holdout(share=0.0, documents=0)

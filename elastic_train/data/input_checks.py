@@ -126,6 +126,12 @@ def source_warnings(config: RunConfig, sources: Sequence[Source]) -> list[str]:
     notes = [
         note for source in sources for warn in (mistyped_path_warning, plain_json_warning) if (note := warn(source))
     ]
+    uses_embedded = not config.model.hf_assets_path and any(source.kind != "tokens" for source in sources)
+    if uses_embedded and (room := shape_of(config.model).vocabulary) > EMBEDDED_VOCABULARY:
+        notes.append(
+            f"the model has room for {room:,} tokens, but the embedded tokenizer has {EMBEDDED_VOCABULARY:,}, and is "
+            "only meant for trials: for a real model, set model.hf_assets_path to the folder of a tokenizer"
+        )
     # A resumed run must keep a source that it no longer reads.
     read = {
         section
@@ -178,7 +184,7 @@ def validation_warnings(config: RunConfig, training: Sequence[Source], validatio
     notes, settings = list[str](), config.validation
     if settings.holdout:
         notes.append(
-            f"evaluations read {validation.subject}, not what validation.holdout keeps out of training: set that "
+            f"evaluations read {validation.subject}, not what validation.holdout excludes from training: set that "
             "to 0 to train on all documents"
         )
     remedy = "remove the validation.dataset keys" + ("" if settings.holdout else ", and set validation.holdout = 0.01")

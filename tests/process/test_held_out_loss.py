@@ -50,7 +50,7 @@ def test_first_and_last_loss_cost_no_step_and_are_those_of_transformers(launch: 
     run = launch(*flags, "--validation.steps", "1000", "--validation.freq", "1000", "--faults.at", faults)
     assert list(wait_for_evaluators(run)) == [0, 2]
     assert named(run, "failure_detected", "validated")[0]["event"] == "failure_detected"
-    assert any("validation.holdout keeps" in event["text"] for event in named(run, "note"))
+    assert any("validation.holdout excludes" in event["text"] for event in named(run, "note"))
 
     plain = launch(*flags, "--validation.enable", "false", name="plain")
     assert wait_for_evaluators(plain) == {}

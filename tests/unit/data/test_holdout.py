@@ -213,7 +213,7 @@ def test_three_files_feed_two_replicas_wherever_the_held_out_one_is(tmp_path: Pa
     assert sorted(chr(next(iter(loader.build(**settings)))[1][0, 0]) for loader in loaders) == ["a", "b", "c"]
     (source,) = pin_data(config).training
     note = holdout_of(source, 16).note(config, source)
-    assert "keeps 1 of the 3 documents of training.dataset (33 % of its text) out of training" in note
+    assert "excludes 1 of the 3 documents of training.dataset (33 % of its text) from training" in note
     assert note in input_notes(config)
     for freq, phrase in [(30, ", every 30 steps"), (35, ", about every 35 steps")]:
         diloco, validation = replace(config.diloco, sync_every=10), replace(config.validation, freq=freq)

@@ -78,10 +78,23 @@ def test_notes_name_their_source(tmp_path: Path) -> None:
     config = mixture(first, other, holdout=0.1, dataset=str(other))
 
     for notes in ("\n".join(input_notes(config)), findings(config)):
-        assert "keeps 10 of the 100 documents of training.sources[0].dataset" in notes
-        assert "keeps 10 of the 100 documents of training.sources[1].dataset" in notes
+        assert "excludes 10 of the 100 documents of training.sources[0].dataset" in notes
+        assert "excludes 10 of the 100 documents of training.sources[1].dataset" in notes
         assert notes.count("both read") == notes.count("and training.sources[1].dataset both read b.jsonl") == 1
     assert "and training.sources[1].dataset both read" in check_inputs(config)[-1]
+
+
+def test_a_large_model_with_the_embedded_tokenizer_is_a_note(tmp_path: Path) -> None:
+    def notes(dataset: Path, **model: str) -> list[str]:
+        config = replace(mixture(dataset), model=ModelConfig(**model))
+        return source_warnings(config, find_training_sources(config))
+
+    texts = records(tmp_path / "a.jsonl", "a text")
+
+    (note,) = notes(texts, flavor="8B")
+    assert note.startswith("the model has room for 128,256 tokens, but the embedded tokenizer has 2,048")
+    assert notes(texts, flavor="tiny") == notes(texts, flavor="8B", hf_assets_path="mine") == []
+    assert notes(write_megatron(tmp_path / "ids", [[1, 2, 3]]), flavor="8B") == []
 
 
 def test_ids_are_checked_against_the_tokenizer(tmp_path: Path) -> None:
