@@ -191,9 +191,9 @@ def replica_count(count: int) -> str:
 
 
 def slots(numbers: Iterable[int]) -> str:
-    """`replica 1`, or `replicas 0 1 2`."""
-    listed = [str(number) for number in dict.fromkeys(numbers)]
-    return ("replica " if len(listed) == 1 else "replicas ") + (" ".join(listed) or "none")
+    """`replica 1`, or `replicas 0, 1 and 2`."""
+    *others, last = [str(number) for number in dict.fromkeys(numbers)] or ["none"]
+    return f"replicas {', '.join(others)} and {last}" if others else f"replica {last}"
 
 
 def _at(step: int | None, word: str = "at") -> str:
@@ -207,7 +207,7 @@ def _step_of(event: Record, run_state: RunState) -> int | None:
 
 
 def acting(numbers: Sequence[int], singular: str, plural: str) -> str:
-    """`replica 1 waits`, `replicas 0 1 wait`, or `60 replicas wait`."""
+    """`replica 1 waits`, `replicas 0 and 1 wait`, or `60 replicas wait`."""
     subject = slots(numbers) if len(numbers) <= _NAMED else replica_count(len(numbers))
     return f"{subject} {singular if len(numbers) == 1 else plural}"
 

@@ -204,7 +204,7 @@ def _find_starting_point(
     config = without_load_step(config)
     if checkpoint is None and config.checkpoint.enable and config.checkpoint.interval >= config.training.steps:
         start_notes.append(
-            f"checkpoint.interval = {config.checkpoint.interval} is not reached within training.steps = "
+            f"checkpoint.interval = {config.checkpoint.interval} is not below training.steps = "
             f"{config.training.steps}: no checkpoint is written but the last state"
         )
     return _StartingPoint(config, checkpoint, start_notes)

@@ -66,7 +66,7 @@ def test_the_page_follows_the_log_and_its_buttons_send_requests(page: Page, run:
         expect(page.locator("#name")).to_have_text("tiny")
         done = "Step 41 of 60; trained on 500 of 600 tokens planned up to step 40 (83 %)"
         expect(page.locator("#steps")).to_contain_text(done)
-        expect(page.locator("#quorum")).to_contain_text("replicas 1 2 train towards it")
+        expect(page.locator("#quorum")).to_contain_text("replicas 1 and 2 train towards it")
         expect(page.locator("#replicas tr")).to_have_count(3)
         expect(page.locator("#replicas tr").nth(0)).to_contain_text("joining")
         expect(page.locator("#lanes")).to_have_attribute("aria-label", re.compile("What 3 replicas did .*now: 0"))

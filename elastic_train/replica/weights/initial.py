@@ -173,7 +173,7 @@ def _export_notes(model: ModelConfig) -> Iterator[str]:
     if shape.experts and model.load_balance_coeff != 0 and kind != "deepseek_v3":
         yield (
             f"an export will differ from the run's model: transformers' {kind} has no place for the bias that "
-            "balances the experts; model.load_balance_coeff = 0 trains without it"
+            "balances the experts; model.load_balance_coeff = 0 trains without it, but then nothing balances them"
         )
     yield from (f"an export will differ from the run's model: {reason}" for reason in inexpressible(shape))
 

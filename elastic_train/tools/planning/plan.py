@@ -117,7 +117,7 @@ def _training(config: RunConfig) -> Iterator[str]:
     part = "" if schedule.fragments == 1 else f", each time 1/{schedule.fragments} of the model"
     yield (
         f"  the replicas sync every {_count(schedule.interval, 'step')}{part}: {schedule.interval * of_step:,} tokens; "
-        f"{schedule.outer_steps - schedule.gradient_steps:,} syncs in all"
+        f"{_count(schedule.outer_steps - schedule.gradient_steps, 'sync')} in all"
     )
 
 
@@ -191,8 +191,8 @@ def _late_state(config: RunConfig, size: int) -> Iterator[str]:
     needed_gbit_s = seconds(size, 1) / (2 * interval_s)
     if needed_gbit_s > _COMMON_GBIT_S:
         yield (
-            f"  warning: below {needed_gbit_s:.0f} Gbit/s the others sync more than twice meanwhile (every "
-            f"{messages.seconds(interval_s)} at an assumed {ACCELERATOR_TFLOPS} TFLOP/s): "
+            f"  warning: below {needed_gbit_s:.0f} Gbit/s the others may sync more than twice meanwhile (they train "
+            f"{messages.seconds(interval_s)} between syncs at an assumed {ACCELERATOR_TFLOPS} TFLOP/s): "
             "with such a link, raise diloco.sync_every"
         )
 
@@ -213,4 +213,4 @@ def _by_cores(time_s: Callable[[int], float]) -> str:
 
 
 def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
+    return f"{number} {noun}" if number == 1 else f"{number:,} {noun}s"

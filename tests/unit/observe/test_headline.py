@@ -143,7 +143,7 @@ SPLIT_FENCE = event(10.2, "fenced", 0, cause="split", outer_step=3)
     ("incident", "metric", "expected"),
     [
         (FENCE, "fences_total,outlier", "0 was excluded from the average after step 60: its update was 250 times"),
-        (SPLIT, "splits_total", "run has split: replicas 0 1 have different models at step 60"),
+        (SPLIT, "splits_total", "run has split: replicas 0 and 1 have different models at step 60"),
         (SPLIT_FENCE, "fences_total,split", "split into two models; its branch is discarded, and those samples are"),
         (
             SPIKE,

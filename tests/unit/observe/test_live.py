@@ -311,7 +311,7 @@ def test_live_view_shows_external_waits_with_their_duration() -> None:
             view.on_event(record)
         view.on_event(event(5.0, "wait_started", slot, rank=0, what="the data hub", reason="HTTP 503 " * 30))
     clock.advance(25.0)
-    assert "replicas 0 1 wait for the data hub, for 20.0 s now: HTTP 503" in frame(view)
+    assert "replicas 0 and 1 wait for the data hub, for 20.0 s now: HTTP 503" in frame(view)
     assert frame(view).count("waiting") == 2
     for slot in range(2):
         view.on_event(event(26.0, "wait_ended", slot, rank=0, what="the data hub", duration_s=26.0))

@@ -27,17 +27,18 @@ def at(run_dir: Path, seconds: float, *, at_the_end: tuple[int, ...] = (), least
     ("seconds", "at_the_end", "text"),
     [
         (1.0, (), "Training has not begun."),
-        (7.5, (), "Not yet: it comes at step 40, and replicas 0 1 2 train towards it, the last at step 20."),
+        (7.5, (), "Not yet: it comes at step 40, and replicas 0, 1 and 2 train towards it, the last at step 20."),
         (
             7.5,
             (1,),
-            "Not yet: it comes at step 40, and replicas 0 2 train towards it, the last at step 20. Replica 1 waits.",
+            "Not yet: it comes at step 40, and replicas 0 and 2 train towards it, the last at step 20. "
+            "Replica 1 waits.",
         ),
-        (7.5, (0, 1, 2), "Ready: replicas 0 1 2 are there."),
+        (7.5, (0, 1, 2), "Ready: replicas 0, 1 and 2 are there."),
         (
             8.25,
             (1, 2),
-            "Not yet: replica 0 has failed, but its heartbeat may not have timed out. Replicas 1 2 wait.",
+            "Not yet: replica 0 has failed, but its heartbeat may not have timed out. Replicas 1 and 2 wait.",
         ),
         (
             11.2,
@@ -45,8 +46,8 @@ def at(run_dir: Path, seconds: float, *, at_the_end: tuple[int, ...] = (), least
             "Not yet: it comes at step 60, and replica 2 trains towards it, the last at step 40. Replica 1 waits. "
             "The sync does not wait for replica 0.",
         ),
-        (9.0, (1, 2), "Ready: replicas 1 2 are there. The sync does not wait for replica 0."),
-        (12.0, (1, 2), "Ready: replicas 1 2 are there."),
+        (9.0, (1, 2), "Ready: replicas 1 and 2 are there. The sync does not wait for replica 0."),
+        (12.0, (1, 2), "Ready: replicas 1 and 2 are there."),
         (20.0, (), "No sync follows: the run has succeeded."),
     ],
 )
@@ -71,7 +72,7 @@ def test_replica_status_has_its_activity_and_start_time(run_dir: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("gradient_steps", "text"), [(None, "None is needed: replicas 0 1 2 average"), (20, "Not yet")]
+    ("gradient_steps", "text"), [(None, "None is needed: replicas 0, 1 and 2 average"), (20, "Not yet")]
 )
 def test_no_quorum_is_awaited_while_gradients_are_averaged(
     run_dir: Path, gradient_steps: int | None, text: str

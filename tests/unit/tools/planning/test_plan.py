@@ -140,5 +140,5 @@ def test_plan_warns_when_a_state_cannot_arrive_within_two_intervals():
     def plan(sync_every):
         return shown(config(**{"scheduler.kind": "slurm", "diloco.sync_every": str(sync_every)}))
 
-    assert "warning: below 16 Gbit/s the others sync more than twice meanwhile (every 31.6 s" in plan(20)
+    assert "warning: below 16 Gbit/s the others may sync more than twice meanwhile (they train 31.6 s" in plan(20)
     assert "warning" not in plan(100)
