@@ -130,7 +130,7 @@ def source_warnings(config: RunConfig, sources: Sequence[Source]) -> list[str]:
     if uses_embedded and (room := shape_of(config.model).vocabulary) > EMBEDDED_VOCABULARY:
         notes.append(
             f"the model has room for {room:,} tokens, but the embedded tokenizer has {EMBEDDED_VOCABULARY:,}, and is "
-            "only meant for trials: for a real model, set model.hf_assets_path to the folder of a tokenizer"
+            "only meant for trials: for a real model, begin a run with a tokenizer in model.hf_assets_path"
         )
     # A resumed run must keep a source that it no longer reads.
     read = {

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 FILE = "tests/durations.json"
-"""Seconds by kind and test, on two fast cores with two workers."""
+"""Seconds by kind and test, on two fast cores with the Makefile's workers."""
 KINDS = ("quick", "slow", "clusters", "extended")
 SHARES = 16
 KEPT_FROM_S = 2.0

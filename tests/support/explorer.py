@@ -20,7 +20,7 @@ def in_own_process() -> Iterator[Callable[..., Any]]:
     It ends with the module, as a later process test would take it for one that a run has left behind.
     """
     context = multiprocessing.get_context("forkserver")
-    # Or each module's process would import torch again.
+    # Or each module's process would import torch again. If another test has started the server, its preload holds.
     context.set_forkserver_preload(["tests.support.stages"])
     with context.Pool(1) as pool:
         yield lambda function, *arguments: pool.apply(function, arguments)

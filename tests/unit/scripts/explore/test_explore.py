@@ -31,14 +31,13 @@ def interrupted_search():
         return search(0, schedules=100, seconds=None, jobs=1, failures=1)
 
 
-# CI plays the slow seeds at the lowest priority, beside its other tests.
-@pytest.mark.timeout(3600)
 @pytest.mark.parametrize(
     "seeds",
     [
-        SEEDS_OF_MAKE_TEST,
+        pytest.param(SEEDS_OF_MAKE_TEST, marks=pytest.mark.timeout(900)),
+        # CI plays these at the lowest priority, beside its other tests.
         *(
-            pytest.param(SEEDS_OF_CI[start : start + 1000], marks=pytest.mark.slow)
+            pytest.param(SEEDS_OF_CI[start : start + 1000], marks=[pytest.mark.slow, pytest.mark.timeout(3600)])
             for start in range(len(SEEDS_OF_MAKE_TEST), len(SEEDS_OF_CI), 1000)
         ),
     ],
