@@ -106,7 +106,7 @@ def test_peers_of_a_rank_that_stops_in_the_reduction_give_it_up_and_commit_once_
         (committed,) = named(run, "sync_committed", replica=slot, outer_step=2)
         assert "timed out after 5 s" in retried["error"]
         assert retried["t"] < failure["t"] < committed["t"]
-        # The restarted replica takes part too if it is back before they have formed a quorum.
+        # The restarted replica takes part too if it is back before they have formed a quorum, as recovery.md says.
         assert committed["participants"] in ([0, 1], [0, 1, 2])
 
 
