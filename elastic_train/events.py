@@ -29,6 +29,7 @@ from elastic_train import runtime
 from elastic_train.clock import Clock
 from elastic_train.event_types import EVENTS, REPLICA_LIMIT
 from elastic_train.storage.line_file import LineFile, Lines, to_json_value
+from elastic_train.storage.optional_file import read_or_empty
 
 logger = logging.getLogger(__name__)
 
@@ -222,11 +223,9 @@ def read_all(path: Path) -> list[Record]:
 
 def last_events(path: Path, limit_bytes: int) -> Iterator[Record]:
     """Yield the whole and valid events in the last `limit_bytes` of a file; none if it cannot be read."""
-    with contextlib.suppress(OSError), path.open("rb") as file:
-        file.seek(max(0, file.seek(0, os.SEEK_END) - limit_bytes))
-        for line in file.read(limit_bytes).splitlines():
-            with contextlib.suppress(ValueError):
-                yield _validate(_parse(line), _REQUIRED["events.jsonl"])
+    for line in read_or_empty(path, last_bytes=limit_bytes).splitlines():
+        with contextlib.suppress(ValueError):
+            yield _validate(_parse(line), _REQUIRED["events.jsonl"])
 
 
 def _skip_line(file: BinaryIO, piece: bytes) -> None:

@@ -13,6 +13,8 @@ from typing import NamedTuple
 
 import psutil
 
+from elastic_train.storage.optional_file import read_or_empty
+
 _ROOT = Path("/")
 # The files of the usage and of the limit, and what the kernel reclaims before it kills. A tmpfs is not among that.
 _MEMORY_V1 = ("memory.usage_in_bytes", "memory.limit_in_bytes", ("total_active_file", "total_inactive_file"))
@@ -118,7 +120,4 @@ def _unescaped(path: str) -> str:
 
 
 def _lines(file: Path) -> list[str]:
-    try:
-        return [os.fsdecode(line) for line in file.read_bytes().split(b"\n") if line]
-    except OSError:
-        return []
+    return [os.fsdecode(line) for line in read_or_empty(file).split(b"\n") if line]

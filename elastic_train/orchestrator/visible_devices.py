@@ -12,6 +12,7 @@ from importlib.metadata import version
 from pathlib import Path
 
 from elastic_train.config import EnvironmentProblem
+from elastic_train.storage.optional_file import read_or_empty
 
 _NVIDIA_DEVICES = "nvidia[0-9]*"
 _NVIDIA = "CUDA_VISIBLE_DEVICES"
@@ -98,9 +99,6 @@ def _numbered(count: int) -> tuple[str, ...]:
 
 def _is_gpu(node: Path) -> bool:
     """A node of the AMD driver's topology that is not a CPU has SIMD units."""
-    try:
-        properties = (node / "properties").read_text(encoding="utf-8").split()
-    except OSError:
-        return False
+    properties = read_or_empty(node / "properties").decode().split()
     values = dict(zip(properties[::2], properties[1::2], strict=False))
     return int(values.get("simd_count", "0")) > 0

@@ -21,6 +21,7 @@ from pathlib import Path
 from elastic_train import runtime
 from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.health.process_watch import ProcessId, is_alive
+from elastic_train.storage.optional_file import read_or_empty
 from elastic_train.storage.relay import Relay
 
 STACK_SIGNAL = signal.SIGRTMIN + 2
@@ -119,7 +120,7 @@ class _StackRequest:
         return f"{head}\n\nPython's threads\n\n{self._python_stacks(timeout_s)}\n\nKernel state\n\n{kernel}\n"
 
     def _python_stacks(self, timeout_s: float) -> str:
-        dump = _read(self._dump_file)[self._dump_offset :].decode(errors="replace").strip()
+        dump = read_or_empty(self._dump_file)[self._dump_offset :].decode(errors="replace").strip()
         if dump:
             return dump
         if self._kernel is None:
@@ -191,26 +192,18 @@ def _has_stack_signal(status: str, signals: str) -> bool:
 
 def _thread(task: Path) -> str:
     status = _status(task)
-    waits_in = _read(task / "wchan").decode(errors="replace")
+    waits_in = read_or_empty(task / "wchan").decode(errors="replace")
     wait_channel = f", in {waits_in}" if waits_in not in ("", "0") else ""
     return f"{_field(status, 'Name')}: {_field(status, 'State')}{wait_channel}"
 
 
 def _status(folder: Path) -> str:
-    return _read(folder / "status").decode(errors="replace")
+    return read_or_empty(folder / "status").decode(errors="replace")
 
 
 def _field(status: str, name: str) -> str:
     match = re.search(rf"^{name}:\s*(.*)$", status, re.MULTILINE)
     return match[1].strip() if match else ""
-
-
-def _read(path: Path) -> bytes:
-    """Read a file; empty if it is missing or unreadable."""
-    try:
-        return path.read_bytes()
-    except OSError:
-        return b""
 
 
 def _size(path: Path) -> int:

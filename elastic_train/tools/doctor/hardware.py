@@ -12,7 +12,8 @@ from elastic_train.config.parallelism import machine_problem
 from elastic_train.machine_limits import HostMemory
 from elastic_train.observe import messages
 from elastic_train.orchestrator.visible_devices import Accelerators
-from elastic_train.tools.doctor.finding import Finding, error, ok, problem, warning
+from elastic_train.storage.optional_file import read_or_empty
+from elastic_train.tools.doctor.finding import Finding, error, ok, warning
 from elastic_train.tools.doctor.probe import Accelerator, Probe
 from elastic_train.tools.planning.memory import memory_of, needed_on_host
 
@@ -85,7 +86,7 @@ def judge_accelerators(accelerators: Accelerators, probe: Probe, config: RunConf
         try:
             accelerators.check(orchestrator.replicas, orchestrator.procs_per_replica)
         except EnvironmentProblem as refusal:
-            yield problem(refusal)
+            yield error(str(refusal))
         return
     per_host = config.replicas_per_host * orchestrator.procs_per_replica // orchestrator.hosts_per_replica
     if len(seen) < per_host:
@@ -119,10 +120,7 @@ def _counted(accelerators: Sequence[Accelerator]) -> Iterator[str]:
 
 
 def _read(file: Path) -> str:
-    try:
-        return file.read_text(encoding="utf-8").strip()
-    except OSError:
-        return ""
+    return read_or_empty(file).decode().strip()
 
 
 def judge_device(config: RunConfig, probe: Probe) -> Iterator[Finding]:

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import json
-import os
 import platform
 import re
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
@@ -18,6 +16,7 @@ from elastic_train.machine_limits import usable_cores, usable_memory
 from elastic_train.release import full_version
 from elastic_train.storage.atomic_file import write_atomically
 from elastic_train.storage.line_file import to_json_value
+from elastic_train.storage.optional_file import read_or_empty
 from elastic_train.storage.store_path import without_secrets
 from elastic_train.tools.doctor import versions
 from elastic_train.tools.doctor.device_check.trial import Figures
@@ -137,9 +136,6 @@ class DeviceReport:
 
 def _read_last_lines(path: Path) -> str:
     """Return the last whole lines of a file; nothing if it cannot be read. A cut line might hold half a secret."""
-    with suppress(OSError), path.open("rb") as file:
-        start = max(0, os.fstat(file.fileno()).st_size - _TAIL_BYTES)
-        file.seek(start)
-        lines = file.read(_TAIL_BYTES).decode(errors="replace").splitlines()
-        return "\n".join(lines[1 if start else 0 :][-_TAIL_LINES:])
-    return ""
+    tail = read_or_empty(path, last_bytes=_TAIL_BYTES + 1)
+    lines = tail[-_TAIL_BYTES:].decode(errors="replace").splitlines()
+    return "\n".join(lines[1 if len(tail) > _TAIL_BYTES else 0 :][-_TAIL_LINES:])
