@@ -65,6 +65,11 @@ def boolean(text: str) -> bool | None:
     return _BOOLEANS.get(text.strip().lower())
 
 
+def marked_encoding(head: bytes, default: str) -> str:
+    """Return UTF-16 or UTF-32 if a file begins with the byte-order mark of one, else the default."""
+    return next((name for mark, name in _MARKS.items() if head.startswith(mark)), default)
+
+
 def read_toml(path: Location) -> tuple[dict[str, Any], dict[str, int]]:
     """Return the tables of a file, and the line of each name. Raise ConfigError if it is unreadable or not TOML."""
     text = _decoded(path, _content(path))
@@ -163,7 +168,7 @@ def _content(path: Location) -> bytes:
 
 
 def _decoded(path: Location, content: bytes) -> str:
-    encoding = next((name for mark, name in _MARKS.items() if content.startswith(mark)), "utf-8")
+    encoding = marked_encoding(content, "utf-8")
     if encoding == "utf-8" and content[:2].count(0) == 1:
         # UTF-16 without a mark: a TOML file begins with an ASCII character, so one of its two bytes is zero.
         encoding = "utf-16-le" if content[0] else "utf-16-be"

@@ -19,6 +19,8 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, MutableMapping
 
+from elastic_train.config import OrchestratorConfig
+from elastic_train.machine_limits import usable_cores
 from elastic_train.net.tls import Tls
 from elastic_train.orchestrator.addresses import bracketed
 from elastic_train.process_setup import limit_dns_timeout
@@ -76,3 +78,9 @@ def trainer_environment(
     if interface:
         environment["GLOO_SOCKET_IFNAME"] = interface
     return environment
+
+
+def local_environment(settings: OrchestratorConfig) -> dict[str, str]:
+    """Return the variables for the ranks of a run that has all its replicas on the controller's host."""
+    procs = settings.procs_per_replica
+    return trainer_environment(replicas=settings.replicas, procs=procs, cores=usable_cores(), interface="lo")

@@ -25,7 +25,6 @@ from elastic_train.data.tokenization.tokenizer import FOLDER as TOKENIZER
 from elastic_train.data.tokenization.tokenizer import copy_tokenizer, write_template
 from elastic_train.events import EventLog, Record
 from elastic_train.futures import cancel_all
-from elastic_train.machine_limits import usable_cores
 from elastic_train.net.tls import Tls, TlsProblem
 from elastic_train.orchestrator import monarch_client, monarch_env, run_folder, visible_devices
 from elastic_train.orchestrator.addresses import await_lighthouse, own_hosts, try_addresses, with_addresses
@@ -237,12 +236,7 @@ def _run_fork_server(config: RunConfig, folder: run_folder.RunFolder, view: View
     if config.scheduler.kind != "local" or server_socket() is not None:
         yield
         return
-    environment = monarch_env.trainer_environment(
-        replicas=config.orchestrator.replicas,
-        procs=config.orchestrator.procs_per_replica,
-        cores=usable_cores(),
-        interface="lo",
-    )
+    environment = monarch_env.local_environment(config.orchestrator)
     accelerators = visible_devices.find(os.environ)
     # torch may read it at its import.
     environment |= accelerators.allocator(os.environ)

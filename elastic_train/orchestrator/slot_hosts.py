@@ -8,12 +8,11 @@ import os
 from functools import partial
 
 from elastic_train.events import Record
-from elastic_train.machine_limits import usable_cores
 from elastic_train.orchestrator import visible_devices
 from elastic_train.orchestrator.actor_group import EmitEvent, ReplicaActorGroup
 from elastic_train.orchestrator.actor_handle import ReplicaActorHandle, ReplicaActorLost
 from elastic_train.orchestrator.events_and_metrics import SegmentMerger
-from elastic_train.orchestrator.monarch_env import trainer_environment
+from elastic_train.orchestrator.monarch_env import local_environment
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.scheduler import Allocation, Host
 from elastic_train.replica.health.failure import ReplicaFailure
@@ -72,12 +71,7 @@ class SlotHosts:
     def environment(self) -> tuple[tuple[str, str], ...]:
         """Return the environment variables for ranks on the controller's host."""
         settings = self._run.config.orchestrator
-        environment = trainer_environment(
-            replicas=settings.replicas,
-            procs=settings.procs_per_replica,
-            cores=usable_cores(),
-            interface="lo",
-        )
+        environment = local_environment(settings)
         accelerators = visible_devices.find(os.environ)
         environment |= accelerators.share(self.slot, settings.procs_per_replica) | accelerators.allocator(os.environ)
         return tuple(environment.items())

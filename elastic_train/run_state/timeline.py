@@ -32,6 +32,17 @@ SET_BACK_S = 60.0
 _OFFSETS_KEPT = 64
 
 
+class TimeSpan(NamedTuple):
+    """A part of a run, in seconds."""
+
+    start: float
+    end: float
+
+    @property
+    def seconds(self) -> float:
+        return self.end - self.start
+
+
 class Stretch(NamedTuple):
     """Time without a break in one bucket; unix seconds."""
 

@@ -7,7 +7,6 @@ without renaming the file.
 from __future__ import annotations
 
 import bz2
-import codecs
 import gzip
 import io
 import lzma
@@ -19,6 +18,7 @@ from contextlib import ExitStack, contextmanager
 from typing import IO, Literal, cast
 
 from elastic_train.config import EnvironmentProblem
+from elastic_train.config.toml_text import marked_encoding
 from elastic_train.storage.store_path import Location
 
 FileKind = Literal["text", "json", "csv", "parquet", "arrow", "tokens"]
@@ -44,13 +44,6 @@ _COMPRESSION = re.compile(
     rb"(?P<gzip>\x1f\x8b)|(?P<zstd>\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18)|(?P<bz2>BZh\d(?:1AY&SY|\x17rE8P))"
     rb"|(?P<xz>\xfd7zXZ\x00)"
 )
-# The mark of UTF-32 begins with that of UTF-16, so it comes first.
-_MARKS = {
-    codecs.BOM_UTF32_LE: "utf-32",
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-}
 UTF8 = "utf-8-sig"
 _POINTER = re.compile(rb"version https://git-lfs\.github\.com/spec/v\d+\r?\n")
 _HEAD_BYTES = 64
@@ -88,7 +81,7 @@ def is_plain(path: Location) -> bool:
     """Return whether a file is neither compressed nor marked as UTF-16 or UTF-32, so that it can be cut at any line."""
     with path.open("rb") as file:
         head = file.read(_HEAD_BYTES)
-    return not _COMPRESSION.match(head) and _encoding(head) == UTF8
+    return not _COMPRESSION.match(head) and marked_encoding(head, UTF8) == UTF8
 
 
 def is_binary(path: Location) -> bool:
@@ -116,7 +109,7 @@ def open_bytes(path: Location) -> Iterator[tuple[IO[bytes], str]]:
                 file = stack.enter_context(_decompressed(file, compression))
             head = file.peek(_HEAD_BYTES)
             refuse_pointer(path, head)
-            encoding = _encoding(head)
+            encoding = marked_encoding(head, UTF8)
             yield file, encoding
         except UnicodeDecodeError as error:
             raise undecodable(str(path), error, encoding) from error
@@ -183,10 +176,6 @@ def check_encodings(paths: Sequence[Location], at_least: int = 1, budget: int = 
         f"{len(bad)} files are not UTF-8 text: {', '.join(map(str, list(bad)[:_NAMED]))}{more}. Convert them, as with "
         '"iconv -f WINDOWS-1252 -t UTF-8", or remove them'
     )
-
-
-def _encoding(head: bytes) -> str:
-    return next((encoding for mark, encoding in _MARKS.items() if head.startswith(mark)), UTF8)
 
 
 def _decompressed(file: io.BufferedReader, compression: str) -> io.BufferedReader:

@@ -5,12 +5,12 @@ from __future__ import annotations
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any
 
 from elastic_train.observe.data_use import source_fields
 from elastic_train.observe.headline import held_out_fields
 from elastic_train.observe.history import RunHistory, active
-from elastic_train.run_state.timeline import BUCKETS, EVALUATE, ReplicaCount, in_buckets
+from elastic_train.run_state.timeline import BUCKETS, EVALUATE, ReplicaCount, TimeSpan, in_buckets
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -19,17 +19,6 @@ class Spread:
 
     median_s: float | None
     worst_s: float | None
-
-
-class TimeSpan(NamedTuple):
-    """A part of a run; unix seconds."""
-
-    start: float
-    end: float
-
-    @property
-    def seconds(self) -> float:
-        return self.end - self.start
 
 
 @dataclass(frozen=True, kw_only=True)

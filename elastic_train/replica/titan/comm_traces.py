@@ -2,31 +2,25 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from elastic_train import runtime
+from elastic_train.futures import in_daemon_thread
 
 if TYPE_CHECKING:
     from torchtitan.trainer import Trainer
 
 
 def defer_traces_folder(config: Trainer.Config) -> Trainer.Config:
-    """Make that folder in a thread, and return a config with which torchtitan does not.
+    """Try to make that folder in a thread, and return a config with which torchtitan does not.
 
     torchtitan makes the folder, and names the files ``<folder>/<prefix>``. So the whole path goes into the prefix.
     """
     comm = config.comm
     if comm.trace_buf_size > 0:
         folder = Path(config.dump_folder, comm.save_traces_folder).absolute()
-        runtime.Thread(target=_make_folder, args=(folder,), name="comm traces", daemon=True).start()
+        in_daemon_thread(folder.mkdir, parents=True, exist_ok=True)
         prefix = f"{folder.relative_to('/')}/{comm.save_traces_file_prefix}"
         config.comm = replace(comm, save_traces_folder="/", save_traces_file_prefix=prefix)
     return config
-
-
-def _make_folder(folder: Path) -> None:
-    with suppress(OSError):
-        folder.mkdir(parents=True, exist_ok=True)

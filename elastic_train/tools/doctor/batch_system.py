@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import shlex
 import shutil
-import threading
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
 from elastic_train.clock import Clock
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.accelerator_limits import shared_torch_note
+from elastic_train.futures import in_daemon_thread
 from elastic_train.orchestrator.remote_shell import RemoteShell
 from elastic_train.orchestrator.scheduler import check_scheduler
 from elastic_train.orchestrator.scheduler.other_code import REMEDY, WITHOUT_DIGEST, describe_other_code
@@ -22,7 +22,7 @@ from elastic_train.orchestrator.scheduler.worker_command import (
     unset_variables_note,
 )
 from elastic_train.release import code_digest
-from elastic_train.tools.doctor.finding import Finding, error, ok, problem, warning
+from elastic_train.tools.doctor.finding import Finding, error, ok, warning
 from elastic_train.tools.doctor.probe import NoAnswer, run_program
 from elastic_train.tools.planning.job_requests import dry_run_job
 
@@ -71,7 +71,7 @@ def judge_scheduler(config: RunConfig | None, which: Callable[[str], str | None]
     try:
         check_scheduler(config)
     except EnvironmentProblem as refusal:
-        yield problem(refusal)
+        yield error(str(refusal))
         return
     if kind == "ssh":
         program = shlex.split(config.scheduler.ssh_command)[0]
@@ -101,18 +101,9 @@ def judge_job(config: RunConfig) -> Iterator[Finding]:
 
 def ask_hosts(config: RunConfig, clock: Clock, within_s: float = _ANSWER_S) -> list[HostReply]:
     """Query the time and the code of all ``scheduler.hosts`` in parallel."""
-    replies: dict[str, HostReply] = {}
     shell = RemoteShell(config.scheduler.ssh_command)
-
-    def ask_one(host: str) -> None:
-        replies[host] = _ask(config, shell, host, clock, within_s)
-
-    threads = [threading.Thread(target=ask_one, args=(host,), daemon=True) for host in config.scheduler.hosts]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    return [replies[host] for host in config.scheduler.hosts]
+    replies = [in_daemon_thread(_ask, config, shell, host, clock, within_s) for host in config.scheduler.hosts]
+    return [reply.result() for reply in replies]
 
 
 def judge_hosts(replies: Sequence[HostReply]) -> Iterator[Finding]:

@@ -8,12 +8,14 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Future, wait
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from elastic_train.clock import SystemClock
 from elastic_train.config import RunConfig
+from elastic_train.futures import in_daemon_thread
 from elastic_train.machine_limits import usable_memory
 from elastic_train.orchestrator import visible_devices
 from elastic_train.storage.store_path import StoreRefused
@@ -108,25 +110,14 @@ def checks_of(config: RunConfig | None, *, shared_probe: SharedProbe | None = No
 
 def run_checks(checks: Sequence[Check], *, timeout_s: float = TIMEOUT_S) -> list[Checked]:
     """Run the checks in parallel and return their findings in order."""
-    clock = SystemClock()
-    ends_at = clock.monotonic() + timeout_s
-    results: dict[str, list[Finding]] = {}
-
-    def run_check(check: Check) -> None:
-        try:
-            results[check.name] = list(check.examine())
-        except Exception as failure:
-            results[check.name] = [error(_failure_text(failure))]
-
-    threads = [threading.Thread(target=run_check, args=(check,), name=check.name, daemon=True) for check in checks]
-    for thread in threads:
-        thread.start()
-    findings = []
-    for check, thread in zip(checks, threads, strict=True):
-        thread.join(max(ends_at - clock.monotonic(), 0.0))
-        late = [error(f"did not end within {timeout_s:g} s", "look for a hanging file system, driver or DNS lookup")]
-        findings += [Checked(check=check.name, finding=finding) for finding in results.get(check.name, late)]
-    return findings
+    results = [in_daemon_thread(lambda check: list(check.examine()), check) for check in checks]
+    wait(results, timeout_s)
+    late = [error(f"did not end within {timeout_s:g} s", "look for a hanging file system, driver or DNS lookup")]
+    return [
+        Checked(check=check.name, finding=finding)
+        for check, result in zip(checks, results, strict=True)
+        for finding in (_findings(result) if result.done() else late)
+    ]
 
 
 def without_config(findings: Iterable[Checked]) -> list[Checked]:
@@ -148,10 +139,12 @@ def _folder(config: RunConfig) -> Iterator[Finding]:
     return paths.judge_folder(paths.folder_facts(Path(config.job.dump_folder)), config)
 
 
-def _failure_text(failure: Exception) -> str:
+def _findings(result: Future[list[Finding]]) -> list[Finding]:
+    if (failure := result.exception()) is None:
+        return result.result()
     if isinstance(failure, ProbeFailed | StoreRefused):
-        return str(failure)
-    return f"the check itself failed: {type(failure).__name__}: {failure}"
+        return [error(str(failure))]
+    return [error(f"the check itself failed: {type(failure).__name__}: {failure}")]
 
 
 def lines(findings: Sequence[Checked]) -> Iterator[str]:

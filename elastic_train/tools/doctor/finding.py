@@ -36,8 +36,3 @@ def warning(text: str, remedy: str = "") -> Finding:
 
 def error(text: str, remedy: str = "") -> Finding:
     return Finding(level=Level.ERROR, text=text, remedy=remedy)
-
-
-def problem(refusal: Exception) -> Finding:
-    """Turn a run's startup error into a finding. Its message includes the remedy."""
-    return Finding(level=Level.ERROR, text=str(refusal))

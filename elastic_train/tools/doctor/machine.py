@@ -19,7 +19,7 @@ from elastic_train.orchestrator.addresses import address_of, lighthouse_problem,
 from elastic_train.orchestrator.scheduler.host_worker import interface_of
 from elastic_train.process_setup import choose_temporary_folder, has_proxy
 from elastic_train.system_calls import memfd_create, refused_call
-from elastic_train.tools.doctor.finding import Finding, error, ok, problem, warning
+from elastic_train.tools.doctor.finding import Finding, error, ok, warning
 
 UNLIMITED = resource.RLIM_INFINITY
 
@@ -175,7 +175,7 @@ def judge_addresses(config: RunConfig | None) -> Iterator[Finding]:
     try:
         config = with_addresses(config)
     except EnvironmentProblem as refusal:
-        yield problem(refusal)
+        yield error(str(refusal))
         return
     problems, notes = try_addresses(config)
     if problems:

@@ -34,7 +34,7 @@ from elastic_train.orchestrator.certificates import tls_note
 from elastic_train.orchestrator.store_runs import credentials_note, require_store
 from elastic_train.replica.weights.initial import find_initial_weights, initial_folder
 from elastic_train.storage.store_path import StoreRefused, is_url
-from elastic_train.tools.doctor.finding import Finding, error, ok, problem, warning
+from elastic_train.tools.doctor.finding import Finding, error, ok, warning
 
 _MOUNTS = Path("/proc/self/mountinfo")
 _SHARED = ("nfs", "lustre", "gpfs", "beegfs", "ceph", "fuse", "9p", "cifs", "smb", "afs", "weka", "wekafs", "panfs")
@@ -89,7 +89,7 @@ def judge_data(config: RunConfig) -> Iterator[Finding]:
             check_all_encodings(source)
             source, held_out = with_holdout(config, source)
         except EnvironmentProblem as refusal:
-            yield problem(refusal)
+            yield error(str(refusal))
             continue
         sources[section], dataset = source, source_config.dataset
         if source.kind == "hub" or (source.kind == "torchtitan" and not source.path and dataset != "c4_test"):
@@ -136,7 +136,7 @@ def judge_tokenizer(config: RunConfig) -> Iterator[Finding]:
     try:
         notes = check_tokenizer(config.model.hf_assets_path, config.model, texts)
     except EnvironmentProblem as refusal:
-        yield problem(refusal)
+        yield error(str(refusal))
         return
     assets_path = config.model.hf_assets_path
     yield ok(f"{assets_path}{_everywhere(config)}" if assets_path else "the embedded one")
@@ -146,7 +146,7 @@ def judge_tokenizer(config: RunConfig) -> Iterator[Finding]:
         try:
             yield from map(warning, check_tokens(config, source))
         except EnvironmentProblem as refusal:
-            yield problem(refusal)
+            yield error(str(refusal))
 
 
 def judge_initial_weights(config: RunConfig) -> Iterator[Finding]:
@@ -154,7 +154,7 @@ def judge_initial_weights(config: RunConfig) -> Iterator[Finding]:
     try:
         _, notes = find_initial_weights(config)
     except (ConfigError, EnvironmentProblem) as refusal:
-        yield problem(refusal)
+        yield error(str(refusal))
         return
     hosts = "" if is_url(config.checkpoint.initial_load_path or "") else _everywhere(config)
     yield ok("; ".join(notes) + hosts if initial_folder(config) else "; ".join(["new ones", *notes]))
@@ -215,7 +215,7 @@ def judge_store(config: RunConfig) -> Iterator[Finding]:
             require_store(config, writes=True)
         except StoreRefused as refusal:
             in_pod = "a controller in a pod may still reach it: run the doctor there"
-            yield warning(str(refusal), in_pod) if config.scheduler.kind == "kubernetes" else problem(refusal)
+            yield warning(str(refusal), in_pod) if config.scheduler.kind == "kubernetes" else error(str(refusal))
         else:
             yield ok(f"{config.checkpoint.folder} can be listed, written and read from this machine")
     if note := credentials_note(config):

@@ -10,11 +10,10 @@ import random
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from statistics import NormalDist
-from typing import NamedTuple
 
 from elastic_train.config import ConfigError, RunConfig
 from elastic_train.config.derived import tokens_of_step
-from elastic_train.run_state.timeline import ReplicaCount
+from elastic_train.run_state.timeline import ReplicaCount, TimeSpan
 from elastic_train.tools.planning.averaging import chosen_averaging, diloco_cost, gradient_speeds
 from elastic_train.tools.simulation.cluster import Cluster, SyncSchedule
 from elastic_train.tools.simulation.failure_rates import (
@@ -211,14 +210,9 @@ def stop_and_reload(
     )
 
 
-class _Stretch(NamedTuple):
-    start_s: float
-    end_s: float
-
-
 def _stretches(
     config: RunConfig, inputs: Inputs, failures: Iterator[SimulatedFailure], rng: random.Random, most_s: float
-) -> Iterator[_Stretch]:
+) -> Iterator[TimeSpan]:
     """Yield start and end of each training period. A failure during a restart yields an empty period."""
     released = began = min(most_s, inputs.start_s.draw(rng))
     for failure in failures:
@@ -227,17 +221,17 @@ def _stretches(
             break
         if t < began and failure.is_injected:
             continue
-        yield _Stretch(min(began, t), t)
+        yield TimeSpan(min(began, t), t)
         kind = KINDS[failure.kind]
         away_s = kind.unnoticed_s(config.recovery, inputs.detect_s.draw(rng))
         if kind.cause in _NEEDS_ANOTHER_HOST:
             away_s += inputs.allocate_s.draw(rng)
         away_s += inputs.cold_restart_s.draw(rng) + inputs.checkpoint_s.draw(rng)
         began = min(most_s, max(began, t + away_s))
-    yield _Stretch(began, most_s)
+    yield TimeSpan(began, most_s)
 
 
-def _participants(stretches: list[_Stretch], replicas: int, most_s: float) -> list[ReplicaCount]:
+def _participants(stretches: list[TimeSpan], replicas: int, most_s: float) -> list[ReplicaCount]:
     changes = []
     for began, ended in stretches:
         if ended > began:

@@ -42,11 +42,7 @@ class HostCounts(click.ParamType[tuple[int, ...]]):
 
     name = "numbers"
 
-    def convert(
-        self, value: str | tuple[int, ...], param: click.Parameter | None, ctx: click.Context | None
-    ) -> tuple[int, ...]:
-        if isinstance(value, tuple):
-            return value
+    def convert(self, value: str, param: click.Parameter | None, ctx: click.Context | None) -> tuple[int, ...]:
         try:
             counts = tuple(int(count) for count in value.split(","))
         except ValueError:

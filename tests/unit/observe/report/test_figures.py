@@ -5,14 +5,13 @@ import pytest
 from elastic_train.observe.history import RunHistory
 from elastic_train.observe.report.figures import (
     Figures,
-    TimeSpan,
     figures_of,
     participation,
     shares_of_time,
     training_span,
 )
 from elastic_train.observe.report.pictures import Loss, held_out_losses, interval_losses, lane, step_losses, thinned
-from elastic_train.run_state.timeline import Stretch
+from elastic_train.run_state.timeline import Stretch, TimeSpan
 from tests.support import walkthrough
 from tests.support.walkthrough import START, event
 
