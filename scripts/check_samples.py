@@ -172,7 +172,7 @@ def read_run(run_dir: Path) -> SampledRun:
         ConfigError: the required files are missing or unreadable.
     """
     from elastic_train.data.run_data import data_of
-    from elastic_train.replica.checkpoint.storage import valid_checkpoints
+    from elastic_train.replica.checkpoint.storage import step_folders, valid_checkpoints
 
     config = load_config(run_dir / "config.toml", {}, {}).config
     # The first release kept no list of its data, and the second no number of shards in it.
@@ -182,7 +182,7 @@ def read_run(run_dir: Path) -> SampledRun:
     if not files:
         raise ConfigError(f"{run_dir} has no log of samples: run with --training.dataloader.log_samples true")
     skip_reasons: list[str] = []
-    checkpoint = next(valid_checkpoints(run_dir / config.checkpoint.folder, skip_reasons), None)
+    checkpoint = next(valid_checkpoints(step_folders(run_dir / config.checkpoint.folder), skip_reasons), None)
     if checkpoint is None:
         reasons = f" ({'; '.join(skip_reasons)})" if skip_reasons else ""
         raise ConfigError(

@@ -19,8 +19,7 @@ from elastic_train.cli.path_arguments import CONFIG, FOLDER, FOLDER_OR_URL, exam
 from elastic_train.cli.repeated_flags import override_notes
 from elastic_train.cli.suggestions import PROGRAM, command_line
 from elastic_train.config import EnvironmentProblem, Loaded, RunConfig, load_config
-from elastic_train.config.merge_alpha import MERGE_ALPHA
-from elastic_train.config.outer_settings import OPEN_KEYS
+from elastic_train.config.outer_settings import MERGE_ALPHA, OPEN_KEYS
 from elastic_train.process_setup import stderr_to
 from elastic_train.storage.store_path import Location, StorePath, StoreRefused
 
@@ -228,7 +227,7 @@ def run_controller_job(config: Path, run_dir: Path, resume: Location | None, cod
 def _has_finished(run_dir: Location, config: RunConfig) -> bool:
     """Return whether a run has trained to the end."""
     from elastic_train.orchestrator.resume_candidates import checkpoint_folder
-    from elastic_train.replica.checkpoint.storage import checkpoints_in, valid_checkpoints
+    from elastic_train.replica.checkpoint.storage import checkpoints_in, step_folders, valid_checkpoints
     from elastic_train.run_state.run_log import read_events_state
     from elastic_train.run_state.state import RunState
 
@@ -239,7 +238,7 @@ def _has_finished(run_dir: Location, config: RunConfig) -> bool:
     folder = checkpoint_folder(run_dir, config.checkpoint.folder)
     if all(step < config.training.steps for step, _ in checkpoints_in(folder)):
         return False
-    newest = next(valid_checkpoints(folder, [], full=False), None)
+    newest = next(valid_checkpoints(step_folders(folder), [], full=False), None)
     return newest is not None and newest.info.step >= config.training.steps
 
 
@@ -304,7 +303,7 @@ def _view(config: RunConfig, *, verbose: bool) -> LiveView:
 def _show_plan(loaded: Loaded, run_dir: Path | None, resume: Location | None) -> int:
     from elastic_train.orchestrator.store_runs import credentials_note
     from elastic_train.tools.planning.job_requests import requests_of
-    from elastic_train.tools.planning.machine_fit import machine_notes, suits_this_cpu, torch_notes
+    from elastic_train.tools.planning.memory import machine_notes, suits_this_cpu, torch_notes
     from elastic_train.tools.planning.plan import plan_lines
 
     config, data_notes = _rehearse_start(loaded.config, run_dir, resume)

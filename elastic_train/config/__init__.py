@@ -17,8 +17,7 @@ This package does not import torch, so that config errors appear at once.
 - ``layers``: values with their origins; reads ``training.sources``
 - ``torchtitan_names``: keys that other torchtitan releases renamed or removed
 - ``defaults``: defaults that give way to the user's values
-- ``outer_settings``: chooses the outer optimizer's settings
-- ``merge_alpha``: chooses how much of the steps beside a sync a replica keeps
+- ``outer_settings``: chooses the outer optimizer's settings, and how much of the steps beside a sync a replica keeps
 - ``path_keys``: resolves the keys that are paths
 - ``errors``: the exceptions that become exit code 2; "did you mean"
 - ``checks``: runs all checks between keys
@@ -29,7 +28,7 @@ This package does not import torch, so that config errors appear at once.
 - ``optimizer_checks``: checks of [optimizer] and [lr_scheduler]
 - ``validation_checks``: checks of [validation], and which data it evaluates
 - ``mixture``: the sources of the training data, their names and checks
-- ``fault_spec``: parses an injected fault
+- ``fault_spec``: parses an injected fault, and draws random ones
 - ``derived``: a config's digest, tokens per step and learning rate
 - ``reference``: generates configs/reference.toml
 

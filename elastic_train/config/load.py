@@ -26,12 +26,11 @@ from elastic_train.config.key_conditions import UNSUPPORTED
 from elastic_train.config.key_conditions import notes as notes_on_keys
 from elastic_train.config.keys import MAX_STRING, Key, Problem, keys, sections, value_text, without_values
 from elastic_train.config.layers import Layer, Setting, choose_data_form, described, read_sources, several_datasets
-from elastic_train.config.merge_alpha import choose_merge_alpha, without_stale_alpha
 from elastic_train.config.mixture import SOURCES, source_notes
 from elastic_train.config.model.checks import unbuildable
 from elastic_train.config.model.files import sizes_from_weights, vocabulary_from_tokenizer
 from elastic_train.config.optimizer_checks import optimizer_notes
-from elastic_train.config.outer_settings import outer_settings, unused_defaults
+from elastic_train.config.outer_settings import choose_merge_alpha, outer_settings, unused_defaults, without_stale_alpha
 from elastic_train.config.path_keys import almost_url_notes, resolve_paths
 from elastic_train.config.scheduler import host_list
 from elastic_train.config.scheduler.slurm_checks import slurm_notes

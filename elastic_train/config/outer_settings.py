@@ -1,17 +1,21 @@
-"""Chooses the outer optimizer's settings for a config that leaves them open (docs/tuning.md has the rule).
+"""Chooses the outer optimizer's settings and ``diloco.merge_alpha`` for a config that leaves them open.
 
-The rule was fitted on small models, trained from random weights with AdamW and a decaying rate. It has no outer rates
-above 1, no momentum that falls at the end and no radial-directional averaging (arXiv 2604.21428): they raise the loss.
+The optimizer's rule (docs/tuning.md) was fitted on small models, trained from random weights with AdamW and a decaying
+rate. It has no outer rates above 1, no momentum that falls at the end and no radial-directional averaging (arXiv
+2604.21428): they raise the loss.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping
+from dataclasses import replace
 from typing import Any, NamedTuple
 
+from elastic_train.config.diloco_schema import DilocoConfig
 from elastic_train.config.keys import keys, value_text
-from elastic_train.config.model.files import initial_path
+from elastic_train.config.layers import Layer
+from elastic_train.config.model.files import DerivedKeys, initial_path
 from elastic_train.config.schema import RunConfig
 from elastic_train.config.section import is_function
 
@@ -29,6 +33,11 @@ full momentum would carry them on."""
 _OVERSHOOT = 1.5
 _PLAIN_AVERAGING = {_LR: 1.0, _MOMENTUM: 0.0, _WARMUP: 0}
 """For a trained model, outer momentum acted as a higher inner rate does, and gained little at the best rate."""
+
+MERGE_ALPHA = "diloco.merge_alpha"
+_OVERLAP = "diloco.overlap_steps"
+_WITH_OVERLAP = 0.5
+"""That of Streaming DiLoCo (arXiv 2501.18512)."""
 
 
 class OuterSettings(NamedTuple):
@@ -50,7 +59,7 @@ def outer_settings(config: RunConfig, chosen: Collection[str], resumed: Mapping[
         return OuterSettings(beta2)
     if diloco.gradient_steps_of(steps) == steps:
         return OuterSettings(beta2, f"the run ends at step {steps}, so it never changes to DiLoCo")
-    if resumed is not None and had_outer_optimizer(resumed):
+    if resumed is not None and _had_outer_optimizer(resumed):
         return _inherited(chosen, resumed)
     syncs = max(1, -(-(steps - diloco.gradient_steps_of(steps)) // diloco.sync_every))
     run = f"{replicas} replica{'s' * (replicas > 1)} and {syncs} sync{'s' * (syncs > 1)}"
@@ -78,13 +87,57 @@ def unused_defaults(stored: Mapping[str, Any]) -> set[str]:
     """Return the outer optimizer's keys that a run's stored config has only because it lists every key."""
     names = {_LR, _MOMENTUM, _WARMUP}
     are_defaults = all(stored.get(key) == keys()[key].default for key in names)
-    return names if are_defaults and not had_outer_optimizer(stored) else set()
+    return names if are_defaults and not _had_outer_optimizer(stored) else set()
 
 
-def had_outer_optimizer(resumed: Mapping[str, Any]) -> bool:
+def choose_merge_alpha(diloco: DilocoConfig, chosen: Collection[str], resumed: Mapping[str, Any] | None) -> DerivedKeys:
+    """Return ``diloco.merge_alpha`` for a run that overlaps its syncs with inner steps, unless it is ``chosen``.
+
+    At 0 a sync's result overwrites what the overlapped steps learned, though their samples count as trained. The
+    schema's default stays 0, the only value that has a meaning without overlap.
+
+    Args:
+        resumed: the values in the config of the run that is resumed; empty: it was not found; None: the run is new.
+    """
+    if not diloco.overlap_steps or diloco.traits.outer_state is None:
+        return DerivedKeys()
+    steps = f"the steps beside a sync ({_OVERLAP} = {diloco.overlap_steps})"
+    loss = f"each sync discards what {steps} learned, though their samples count; {_WITH_OVERLAP} keeps half of it"
+    if MERGE_ALPHA in chosen:
+        return DerivedKeys(notes=() if diloco.merge_alpha else (f"{MERGE_ALPHA} = 0.0: {loss}",))
+    if resumed is not None and not resumed:
+        # Only the releases whose default was 0 wrote checkpoints without a config.
+        return DerivedKeys(notes=(f"{MERGE_ALPHA} is that of the resumed run, or 0.0 if that has no config.toml",))
+    if resumed is not None and _has_overlapped(resumed):
+        alpha = resumed.get(MERGE_ALPHA, 0.0)
+        note = f"{MERGE_ALPHA} = {value_text(alpha)}, as in the resumed run"
+        return DerivedKeys({MERGE_ALPHA: alpha}, (note if alpha else f"{note}: {loss}",))
+    note = f"{MERGE_ALPHA} = {_WITH_OVERLAP}, as the config names none: 0 would discard what {steps} learn"
+    return DerivedKeys({MERGE_ALPHA: _WITH_OVERLAP}, (note,))
+
+
+def without_stale_alpha(file: Layer, flags: Layer, *, is_resumed_config: bool) -> Layer:
+    """Return the file's settings, without a ``diloco.merge_alpha`` that is not meant for this run.
+
+    A stored config lists every key, also those that its user never named. So its value must not stand in the way of a
+    flag that ends the overlap, and its 0 is no choice if the run had no overlap.
+    """
+    values = {key: setting.value for key, setting in file.given.items()}
+    ends_overlap = values.get(_OVERLAP) and _OVERLAP in flags.given and flags.given[_OVERLAP].value == 0
+    was_unused = is_resumed_config and not values.get(MERGE_ALPHA) and not _has_overlapped(values)
+    if not (ends_overlap or was_unused):
+        return file
+    return replace(file, given={key: setting for key, setting in file.given.items() if key != MERGE_ALPHA})
+
+
+def _had_outer_optimizer(resumed: Mapping[str, Any]) -> bool:
     """Return whether the run with these stored values has steps of DiLoCo."""
     changes = resumed.get("diloco.gradient_steps", math.inf) < resumed.get("training.steps", math.inf)
     return resumed.get("diloco.averaging") != "gradients" or bool(changes)
+
+
+def _has_overlapped(stored: Mapping[str, Any]) -> bool:
+    return bool(stored.get(_OVERLAP)) and _had_outer_optimizer(stored)
 
 
 def _asks_for_momentum(config: RunConfig, chosen: Collection[str]) -> bool:

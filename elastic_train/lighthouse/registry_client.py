@@ -27,7 +27,9 @@ from elastic_train.lighthouse.members import (
     parse,
 )
 from elastic_train.lighthouse.registry_link import Call, Link
+from elastic_train.lighthouse.registry_link_server import LinkListener
 from elastic_train.lighthouse.versioned_state import VersionedState
+from elastic_train.net.forwarding import LOOPBACK
 from elastic_train.net.http_client import RequestFailed, RequestRefused
 from elastic_train.net.outage import OutageLogger
 from elastic_train.net.tls import Tls
@@ -241,6 +243,25 @@ class RegistryClient:
             raise failure from error
         self._outage.record_success()
         return answer
+
+
+class RegistryMirror:
+    """Serves the registry to the ranks of one host, over their ReplicaActor's one link, until ``close``.
+
+    So the registry's load does not grow with the ranks. They get its changes from here, and their calls are passed on.
+    It listens on loopback with the registry's token and TLS.
+    """
+
+    def __init__(self, registry: str, token: str, tls: Tls | None) -> None:
+        self.client = RegistryClient(registry, token, tls=tls)
+        self._listener = LinkListener(LOOPBACK, 0, token, tls, state=self.client.state, answer=self.client.send)
+        self.url = self._listener.url
+        """What the ranks take for the registry's address."""
+
+    def close(self) -> None:
+        """End all links. Idempotent."""
+        self._listener.close()
+        self.client.close()
 
 
 def _apply_changes(state: VersionedState, last_reports: Mapping[str, Any], value: Any, is_first: bool) -> list[Call]:

@@ -26,7 +26,6 @@ from elastic_train.orchestrator.resume_candidates import (
     is_checkpoint,
     is_copy,
     resumed_run,
-    stored_settings,
 )
 from elastic_train.orchestrator.store_runs import refuse_ambiguous, take_store_folder
 from elastic_train.replica.checkpoint.disk_space import megabytes
@@ -40,8 +39,9 @@ from elastic_train.replica.checkpoint.storage import (
     differences,
     is_resumable,
     step_folders,
+    valid_checkpoints,
 )
-from elastic_train.run_state.lineage import FolderOwner, config_in, owner_of, take_folder
+from elastic_train.run_state.lineage import FolderOwner, config_in, owner_of, stored_settings, take_folder
 from elastic_train.storage.store_path import Location, StorePath, location
 
 _FOLDERS_WITH_NOTES = 3
@@ -122,19 +122,14 @@ def newest_checkpoint(config: RunConfig, run_dir: Location, paths: Iterable[Loca
     """
     skip_notes: list[str] = []
     weights: Location | None = None
-    for path in paths:
-        try:
-            checkpoint = check(path)
-        except CorruptCheckpoint as damaged:
-            skip_notes.append(f"the checkpoint {path.name} was passed over: {damaged}")
-            continue
+    for checkpoint in valid_checkpoints(paths, skip_notes, full=False):
         if checkpoint.info.full:
             _check_fit(checkpoint, config)
             weights_notes = (
                 [f"{_only_weights(weights)}; this run goes back to step {checkpoint.info.step}"] if weights else []
             )
             return CheckpointChoice(checkpoint, [*weights_notes, *skip_notes])
-        weights = weights or path
+        weights = weights or checkpoint.path
     if weights is not None:
         raise EnvironmentProblem("\n".join([_only_weights(weights), *skip_notes]))
     if skip_notes:

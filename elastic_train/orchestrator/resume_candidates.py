@@ -7,11 +7,9 @@ checkpoints that the earlier run wrote later: a run that went back has abandoned
 from __future__ import annotations
 
 import contextlib
-import tomllib
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from elastic_train.events import read_records
 from elastic_train.orchestrator.run_folder import RunFolder, holds_run
@@ -27,7 +25,7 @@ from elastic_train.replica.checkpoint.storage import (
     step_in_name,
     step_of,
 )
-from elastic_train.run_state.lineage import owner_of, owning_run
+from elastic_train.run_state.lineage import owner_of, owning_run, stored_settings
 from elastic_train.storage.store_path import Location, StorePath, is_url, location
 
 _LISTED = 20
@@ -76,14 +74,6 @@ def resumed_run(resume: Location) -> Location | None:
     return next(
         (folder for folder in (*own_runs, *enclosing_runs, *checkpoints) if (folder / CONFIG_FILE).is_file()), None
     )
-
-
-def stored_settings(folder: Location | None, section: str) -> dict[str, Any]:
-    """Return a section of a folder's ``config.toml``; empty if it cannot be read. The paths in it need not exist."""
-    if folder is not None:
-        with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
-            return dict(tomllib.loads((folder / CONFIG_FILE).read_text(encoding="utf-8"))[section])
-    return {}
 
 
 def checkpoint_folder(run_dir: Location, default_name: str) -> Location:

@@ -21,7 +21,7 @@ from elastic_train.event_types import IMPORT_WAIT, PREEMPTED
 from elastic_train.events import EventWriter
 from elastic_train.futures import T, cancel_all, first_of, result
 from elastic_train.lighthouse.gate import gate_tls
-from elastic_train.lighthouse.registry_mirror import RegistryMirror
+from elastic_train.lighthouse.registry_client import RegistryMirror
 from elastic_train.lighthouse.tunnel import Tunnel
 from elastic_train.net.tls import tls_of
 from elastic_train.replica.compilation.folder import compile_folder

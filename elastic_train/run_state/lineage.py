@@ -6,6 +6,7 @@ from folder to folder, as far as those are still there. A log is read from its s
 
 from __future__ import annotations
 
+import contextlib
 import json
 import logging
 import os
@@ -13,7 +14,7 @@ import tomllib
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from elastic_train.config import ConfigError, RunConfig, load_config
 from elastic_train.run_state.learning import LearningHistory, Subject
@@ -87,8 +88,8 @@ def owning_run(folder: Location) -> Path | None:
     run_dir = Path(owner.run_dir)
     try:
         # The run may have been deleted, and a newer one have its path.
-        config = tomllib.loads((run_dir / "config.toml").read_text(encoding="utf-8"))
-        return run_dir if is_same_location(folder, location(config["checkpoint"]["folder"], run_dir)) else None
+        named = location(stored_settings(run_dir, "checkpoint")["folder"], run_dir)
+        return run_dir if is_same_location(folder, named) else None
     except (OSError, ValueError, LookupError, TypeError):
         return None
 
@@ -124,6 +125,15 @@ def config_in(run_dir: Location) -> RunConfig | None:
         return load_config(run_dir / "config.toml", {}, {}).config
     except ConfigError:
         return None
+
+
+def stored_settings(folder: Location | None, section: str = "") -> dict[str, Any]:
+    """Return a folder's ``config.toml``, or a section of it; empty if it cannot be read. Its paths need not exist."""
+    if folder is not None:
+        with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
+            tables = tomllib.loads((folder / "config.toml").read_text(encoding="utf-8"))
+            return dict(tables[section]) if section else tables
+    return {}
 
 
 def history_until(run_state: RunState | None, outer_step: int) -> tuple[LearningHistory, str]:

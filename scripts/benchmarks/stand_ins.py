@@ -2,7 +2,7 @@
 
 A stand-in does not train. It has a replica's link and its connection to the Lighthouse, and sends what a replica sends,
 as often. Its ranks appear only as addresses: they reach the registry over the same link
-(``lighthouse/registry_mirror.py``).
+(``RegistryMirror`` in ``lighthouse/registry_client.py``).
 """
 
 from __future__ import annotations

@@ -98,7 +98,9 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
         Change("replica.engines.elastic.builder._await_lighthouse", "hooks.on_wait()", "hooks.on_alive()"),
     ),
     # Data positions.
-    "overlap_is_thrown_away": (Change("config.merge_alpha.choose_merge_alpha", "{MERGE_ALPHA: _WITH_OVERLAP}", "{}"),),
+    "overlap_is_thrown_away": (
+        Change("config.outer_settings.choose_merge_alpha", "{MERGE_ALPHA: _WITH_OVERLAP}", "{}"),
+    ),
     "heal_keeps_the_read_position": (
         Change("replica.training_state.TrainingState.load_positions", "self.dataloader.restore(positions)", "pass"),
     ),

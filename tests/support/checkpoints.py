@@ -20,7 +20,7 @@ _TIMEOUT_S = 200
 def newest_valid(folder: Location) -> tuple[Checkpoint | None, list[str]]:
     """Return the newest valid, resumable checkpoint below ``folder``, and the reasons for skipping newer ones."""
     skip_reasons: list[str] = []
-    return next(valid_checkpoints(folder, skip_reasons), None), skip_reasons
+    return next(valid_checkpoints(step_folders(folder), skip_reasons), None), skip_reasons
 
 
 def samples_and_steps(checkpoint: Path) -> tuple[torch.Tensor, float]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -55,7 +54,7 @@ class Run:
             ink="run",
             history=history,
             figures=figures_of(history, now),
-            settings=_settings(folder),
+            settings=lineage.stored_settings(folder),
             standing=_standing(history.run_state, controller, now),
             now=now,
             is_abandoned=is_abandoned(history.run_state, controller),
@@ -108,10 +107,3 @@ def _standing(run_state: RunState, controller: Controller | None, now: float | N
     if run_state.cause:
         text += f": {messages.cause(run_state.cause)}"
     return text if run_state.ended_t is not None else f"{text}; {controller_line(controller)}"
-
-
-def _settings(folder: Path) -> dict[str, Any]:
-    try:
-        return tomllib.loads((folder / "config.toml").read_text(encoding="utf-8"))
-    except (OSError, ValueError):
-        return {}

@@ -6,7 +6,7 @@ This module does not interpret the tensor files.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -118,14 +118,14 @@ def check(path: Location, on_progress: Callable[[], None] = lambda: None) -> Che
     return Checkpoint(path=path, info=info)
 
 
-def valid_checkpoints(folder: Location, skip_reasons: list[str], *, full: bool = True) -> Iterator[Checkpoint]:
-    """Yield the valid checkpoints below ``folder``, newest first. Each is verified lazily.
+def valid_checkpoints(paths: Iterable[Location], skip_reasons: list[str], *, full: bool = True) -> Iterator[Checkpoint]:
+    """Yield the valid ones of these checkpoints, in their order. Each is verified lazily.
 
     Args:
         skip_reasons: receives the reason for each skipped checkpoint.
         full: yield only resumable checkpoints.
     """
-    for path in step_folders(folder):
+    for path in paths:
         try:
             checkpoint = check(path)
         except CorruptCheckpoint as error:

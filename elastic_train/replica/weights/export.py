@@ -10,12 +10,13 @@ their shares. So it is left out where transformers has no place for it.
 
 from __future__ import annotations
 
+from elastic_train.run_state.lineage import stored_settings
+
 from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
 import os
 import shutil
 import tempfile
-import tomllib
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -43,7 +44,7 @@ from elastic_train.data.tokenization.tokenizer import FOLDER, export_tokenizer
 from elastic_train.diloco.model_tensors import synced_tensors
 from elastic_train.replica.checkpoint.content import OUTER_ANCHOR, fill, has_section
 from elastic_train.replica.checkpoint.manifest_file import CorruptCheckpoint
-from elastic_train.replica.checkpoint.storage import Checkpoint, check, checkpoint_path, valid_checkpoints
+from elastic_train.replica.checkpoint.storage import Checkpoint, check, checkpoint_path, step_folders, valid_checkpoints
 from elastic_train.replica.checkpoint.tensor_files import tensor_reader
 from elastic_train.replica.titan.models import model_spec
 from elastic_train.replica.weights.hf_folder import (
@@ -206,10 +207,10 @@ def find_model(run_dir: Location, step: int | None = None) -> tuple[Checkpoint, 
         try:
             return check(checkpoint_path(folder, step)), skip_reasons
         except CorruptCheckpoint as error:
-            valid = valid_checkpoints(folder, skip_reasons, full=False)
+            valid = valid_checkpoints(step_folders(folder), skip_reasons, full=False)
             steps = ", ".join(str(other.info.step) for other in valid) or "none"
             raise EnvironmentProblem(f"no valid checkpoint of step {step}: {error}; valid steps: {steps}") from None
-    checkpoint = next(valid_checkpoints(folder, skip_reasons, full=False), None)
+    checkpoint = next(valid_checkpoints(step_folders(folder), skip_reasons, full=False), None)
     if checkpoint is None:
         details = f" ({'; '.join(skip_reasons)})" if skip_reasons else ""
         raise EnvironmentProblem(
@@ -315,12 +316,11 @@ class CheckpointModel:
 
 
 def _checkpoint_folder(run_dir: Path) -> Location:
-    config_file = run_dir / "config.toml"
     try:
-        return location(tomllib.loads(config_file.read_text(encoding="utf-8"))["checkpoint"]["folder"], run_dir)
-    except (OSError, ValueError, KeyError, TypeError) as error:
+        return location(stored_settings(run_dir, "checkpoint")["folder"], run_dir)
+    except (KeyError, TypeError) as error:
         raise EnvironmentProblem(
-            f"{config_file} has no readable checkpoint.folder: restore the run's config"
+            f"{run_dir / 'config.toml'} has no readable checkpoint.folder: restore the run's config"
         ) from error
 
 

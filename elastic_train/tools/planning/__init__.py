@@ -2,8 +2,7 @@
 
 - ``plan``: builds and formats the plan
 - ``input_notes``: checks data and tokenizer, and describes what is read
-- ``memory``: parameter counts and memory of a rank
-- ``machine_fit``: whether a run fits the memory of this machine or container
+- ``memory``: parameter counts and memory of a rank, and whether a run fits this machine or container
 - ``traffic``: the time that a step computes; bytes and work of syncs and state transfers
 - ``averaging``: the time of a step with DiLoCo and with averaged gradients, and the choice
 - ``phases``: a config with only one of the two

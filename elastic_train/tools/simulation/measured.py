@@ -7,7 +7,6 @@ such as a lost host, keeps its default. Durations hold only under the load with 
 from __future__ import annotations
 
 import math
-import tomllib
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -15,6 +14,7 @@ from pathlib import Path
 
 from elastic_train.events import Record
 from elastic_train.observe.status import find_run
+from elastic_train.run_state.lineage import stored_settings
 from elastic_train.run_state.records import IncarnationKey, Recovery
 from elastic_train.run_state.run_log import RunLog
 from elastic_train.run_state.state import RunState
@@ -106,10 +106,7 @@ def measured(run_dir: Path) -> dict[str, Duration]:
 
 def _gradient_steps(folder: Path) -> float:
     """Return the step up to which the run averaged gradients; 0 if its config cannot be read."""
-    try:
-        diloco = dict(tomllib.loads((folder / "config.toml").read_text(encoding="utf-8"))["diloco"])
-    except (OSError, ValueError, KeyError, TypeError):
-        return 0
+    diloco = stored_settings(folder, "diloco")
     if diloco.get("averaging") != "gradients":
         return 0
     return steps if isinstance(steps := diloco.get("gradient_steps"), int) else math.inf

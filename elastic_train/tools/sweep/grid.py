@@ -22,10 +22,10 @@ from elastic_train.config import (
     load_config,
 )
 from elastic_train.config.keys import changed, keys, value_text
-from elastic_train.config.merge_alpha import MERGE_ALPHA
 from elastic_train.config.mixture import training_sources
 from elastic_train.config.model.files import initial_path
 from elastic_train.config.model.schema import is_wrapped
+from elastic_train.config.outer_settings import MERGE_ALPHA
 from elastic_train.config.source_schema import DATASET_FIELDS
 from elastic_train.config.validation_checks import names_held_out_data
 from elastic_train.data.input_checks import has_nothing_to_evaluate

@@ -23,9 +23,8 @@ from rich.text import Text
 
 from elastic_train.config import RunConfig
 from elastic_train.config.keys import changed, sections, source_lines, value_of, value_text
-from elastic_train.config.merge_alpha import MERGE_ALPHA
 from elastic_train.config.mixture import SOURCES
-from elastic_train.config.outer_settings import OPEN_KEYS
+from elastic_train.config.outer_settings import MERGE_ALPHA, OPEN_KEYS
 from elastic_train.observe import messages
 from elastic_train.storage.line_file import to_json_value
 from elastic_train.tools.sweep.grid import SEED, Grid, Point, label, short_names

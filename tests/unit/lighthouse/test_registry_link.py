@@ -25,9 +25,8 @@ from elastic_train.lighthouse.members import (
     parse,
 )
 from elastic_train.lighthouse.registry import RegistryServer
-from elastic_train.lighthouse.registry_client import RegistrationRefused, RegistryClient
+from elastic_train.lighthouse.registry_client import RegistrationRefused, RegistryClient, RegistryMirror
 from elastic_train.lighthouse.registry_link import LinkEnd, encode
-from elastic_train.lighthouse.registry_mirror import RegistryMirror
 from elastic_train.lighthouse.versioned_state import VersionedState
 from elastic_train.net.http_client import Connection, RequestRefused
 from elastic_train.net.http_server import HttpRequest, TokenServer

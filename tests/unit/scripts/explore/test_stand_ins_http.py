@@ -9,8 +9,7 @@ import torch
 
 from elastic_train import runtime
 from elastic_train.lighthouse import registry
-from elastic_train.lighthouse.registry_client import RegistrationRefused, RegistryClient
-from elastic_train.lighthouse.registry_mirror import RegistryMirror
+from elastic_train.lighthouse.registry_client import RegistrationRefused, RegistryClient, RegistryMirror
 from elastic_train.net import http_client
 from elastic_train.net.http_client import RequestFailed, RequestRefused
 from elastic_train.peer_ckpt.client import Donor, PeerClient, TransferFailed, Unwanted
