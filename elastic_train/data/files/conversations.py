@@ -27,8 +27,6 @@ _ROLES |= {"human": "user", "gpt": "assistant", "observation": "tool"}
 """With ShareGPT's names. An answer under another spelling would silently not count in the loss."""
 _BEGINS = re.compile(r"""\s*\[\s*\{.*?["'](?:role|from)["']\s*:""", re.DOTALL)
 """Also matches what Python prints for such a list, so that its refusal names the cause."""
-_BEGINS_LIKE_JSON = re.compile(r"""[\s\ufeff"]*(?:[\[{]|null$)""")
-"""Also matches JSON that was encoded twice."""
 
 _ROWS = 256
 """Of a table, at a time."""
@@ -45,9 +43,9 @@ class Column(NamedTuple):
     """Of strings that only look like conversations: why the first is none. Empty if any of them is one."""
 
 
-def is_prose(value: Any) -> bool:
-    """Return whether a value cannot be a conversation, not even a malformed one. Null is an empty text."""
-    return value is None or (isinstance(value, str) and not _BEGINS_LIKE_JSON.match(value))
+def is_plain_text(value: Any) -> bool:
+    """Return whether a value is a string other than the JSON of a valid conversation. Null is an empty text."""
+    return value is None or (isinstance(value, str) and bool(_fault_of(value)))
 
 
 def conversation_text(value: Any) -> str:

@@ -20,7 +20,7 @@ import numpy as np
 import pyarrow as pa
 
 from elastic_train.data import read_monitor
-from elastic_train.data.files.conversations import conversation_text, is_prose
+from elastic_train.data.files.conversations import conversation_text, is_plain_text
 from elastic_train.data.hub import read_with_retries, reason_of
 from elastic_train.data.position import ShardPosition
 from elastic_train.data.selection import EVERYTHING, Selection
@@ -342,7 +342,7 @@ class Documents:
             return Document(at, name, None)
         text = self._text(record)
         # Only the column's name says that a stream has conversations. It may have plain texts.
-        if self._is_chat and not is_prose(text):
+        if self._is_chat and not is_plain_text(text):
             try:
                 text = conversation_text(text)
             except ValueError as error:
@@ -351,8 +351,9 @@ class Documents:
                 ) from error
         elif self._is_chat and text:
             read_monitor.current().note(
-                f'{self._name} has strings in "{self._selection.column}" that are no conversations: '
-                "they are trained on as plain text, and all their tokens count in the loss"
+                f'{self._name} has strings in "{self._selection.column}" that are no conversations, that is, no JSON '
+                'lists of objects with "role" and "content": they are trained on as plain text, and all their tokens '
+                "count in the loss"
             )
         if text is not None and not isinstance(text, str):
             raise DataError(

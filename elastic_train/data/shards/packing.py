@@ -26,7 +26,7 @@ from torchtitan.components.loss import IGNORE_INDEX
 from torchtitan.components.tokenizer import BaseTokenizer
 
 from elastic_train.data import read_monitor
-from elastic_train.data.files.conversations import is_prose
+from elastic_train.data.files.conversations import is_plain_text
 from elastic_train.data.host_cache.token_counts import windows
 from elastic_train.data.position import ShardPosition
 from elastic_train.data.shards.documents import Document, Shard
@@ -242,7 +242,7 @@ class ShardStream:
         if document.text is None:
             return
         consumed, has_segment = offset, False
-        is_chat = self._is_chat and not is_prose(document.text)
+        is_chat = self._is_chat and not is_plain_text(document.text)
         segments_of = self._segments_of_conversation if is_chat else self._segments_of_text
         for segment in segments_of(document, document.text, piece):
             if consumed and consumed >= segment.length:

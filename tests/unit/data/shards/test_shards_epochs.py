@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 
 from elastic_train.config import DataLoaderConfig, EnvironmentProblem
 from elastic_train.data import read_monitor
+from elastic_train.data.files.conversations import is_plain_text
 from elastic_train.data.host_cache.stored_texts import StoredTexts, write_offsets
 from elastic_train.data.host_cache.token_counts import count_text
 from elastic_train.data.loader import held_out_loader
@@ -294,13 +295,25 @@ def test_a_stream_of_one_row_for_each_reader_feeds_them_all(tmp_path, seed):
     assert [sum(rows[reader::4]) for reader in range(4)] == [1] * 4
 
 
-def test_prose_in_a_streamed_column_of_messages_is_read_as_any_text_with_a_note(tmp_path, tokenizer, monkeypatch):
+MALFORMED = [
+    "[]",
+    "null",
+    '{"messages": []}',
+    "[1] 7 8 9",
+    "[{'role': 'user'}]",
+    '[{"role":"user"}]',
+    json.dumps(json.dumps([{"role": "assistant", "content": "7"}])),
+]
+
+
+@pytest.mark.parametrize("text", ["7 8 9", *MALFORMED])
+def test_a_streamed_string_that_is_no_conversation_is_read_as_any_text_with_a_note(
+    tmp_path, tokenizer, monkeypatch, text
+):
     notes = set()
     monkeypatch.setattr(read_monitor.current(), "note", notes.add)
     (tmp_path / "data").mkdir()
-    (tmp_path / "data" / "a.jsonl").write_text(
-        "".join(f"{json.dumps({'messages': text})}\n" for text in ("7 8 9", None))
-    )
+    (tmp_path / "data" / "a.jsonl").write_text("".join(f"{json.dumps({'messages': row})}\n" for row in (text, None)))
     config = config_of(tokenizer)
     stream = Source(kind="hub", name=str(tmp_path / "data"), selection=Selection(column="messages"), seed=0, shards=1)
 
@@ -316,15 +329,23 @@ def test_prose_in_a_streamed_column_of_messages_is_read_as_any_text_with_a_note(
     assert note.startswith(f'{stream.name} has strings in "messages" that are no conversations')
 
 
-@pytest.mark.parametrize(
-    "text", ["[]", '{"messages": []}', ' [{"speaker": "a"}]', "[{'role': 'user'}]", json.dumps("[{}]"), "null"]
-)
-def test_a_malformed_conversation_in_a_stream_is_an_error_and_no_text(tmp_path, text):
-    rows = (json.dumps([{"role": "assistant", "content": "7"}]), '"Well," she said [1].', text)
+def test_a_conversation_among_malformed_strings_stays_one(tmp_path):
+    rows = (*MALFORMED, json.dumps([{"from": "gpt", "value": "7"}]))
     (tmp_path / "a.jsonl").write_text("".join(f"{json.dumps({'messages': row})}\n" for row in rows))
     stream = Source(kind="hub", name=str(tmp_path), selection=Selection(column="messages"), is_chat=True)
 
-    with pytest.raises(DataError, match='record 3 has no conversation in its "messages" field'):
+    texts = [document.text for document in open_documents(stream, 1).shard(0).documents(ShardPosition())]
+
+    assert texts == [*MALFORMED, '[{"role":"assistant","content":"7"}]']
+    assert list(map(is_plain_text, texts)) == [True] * len(MALFORMED) + [False]
+
+
+def test_a_malformed_list_of_messages_in_a_stream_is_an_error(tmp_path):
+    rows = ([{"role": "assistant", "content": "7"}], [{"role": "user", "content": None}])
+    (tmp_path / "a.jsonl").write_text("".join(f"{json.dumps({'messages': row})}\n" for row in rows))
+    stream = Source(kind="hub", name=str(tmp_path), selection=Selection(column="messages"), is_chat=True)
+
+    with pytest.raises(DataError, match='record 2 has no conversation in its "messages" field'):
         list(open_documents(stream, 1).shard(0).documents(ShardPosition()))
 
 
