@@ -105,14 +105,14 @@ class MemberGuard:
 
     def wait_reason(self, outer_step: int | None = None) -> str:
         """Return why the quorum has not formed yet, for the log. ``outer_step``: its own, if peers can get ahead."""
-        slots = " ".join(map(str, self._peers.still_training(self._absent(()), confirm=False)))
+        slots = ", ".join(map(str, self._peers.still_training(self._absent(()), confirm=False)))
         if outer_step is not None and self._peers.has_reached(outer_step + 1):
             return "they have synced without it"
         if not slots and self._missing is not None:
             return f"replica {self._missing} does not take part, but is not known to be dead"
         if not slots:
             return "a replica or the sync coordinator is silent, or fewer than lighthouse.min_replicas are there"
-        return f"{f'replicas {slots} have' if ' ' in slots else f'replica {slots} has'} not reached the sync"
+        return f"{f'replicas {slots} have' if ',' in slots else f'replica {slots} has'} not reached the sync"
 
     def _absent(self, reports: Sequence[MemberReport]) -> list[Member]:
         """Return the last commit's members that sent no report. Before the first commit, consider all replicas."""

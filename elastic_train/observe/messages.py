@@ -192,8 +192,9 @@ def replica_count(count: int) -> str:
 
 def slots(numbers: Iterable[int]) -> str:
     """`replica 1`, or `replicas 0, 1 and 2`."""
-    *others, last = [str(number) for number in dict.fromkeys(numbers)] or ["none"]
-    return f"replicas {', '.join(others)} and {last}" if others else f"replica {last}"
+    if not (names := [str(number) for number in dict.fromkeys(numbers)]):
+        return "no replica"
+    return f"replicas {', '.join(names[:-1])} and {names[-1]}" if len(names) > 1 else f"replica {names[0]}"
 
 
 def _at(step: int | None, word: str = "at") -> str:

@@ -24,10 +24,15 @@ def test_joiners_give_up_first_and_the_others_in_turn(members, dead, tolerated):
 
 
 @pytest.mark.parametrize(
-    ("peer_at", "reason"), [(4, "replica 1 has not reached the sync"), (5, "they have synced without it")]
+    ("training", "peer_at", "reason"),
+    [
+        ([1], 4, "replica 1 has not reached the sync"),
+        ([1, 2], 4, "replicas 1, 2 have not reached the sync"),
+        ([1], 5, "they have synced without it"),
+    ],
 )
-def test_a_peer_that_is_ahead_is_not_blamed_for_a_wait(peer_at, reason):
-    peers = SimpleNamespace(still_training=lambda members, confirm: [1], has_reached=lambda step: peer_at >= step)
+def test_a_peer_that_is_ahead_is_not_blamed_for_a_wait(training, peer_at, reason):
+    peers = SimpleNamespace(still_training=lambda members, confirm: training, has_reached=lambda step: peer_at >= step)
     guard = MemberGuard(SimpleNamespace(members=[Member(0, 0), Member(1, 0)]), peers, rank=0)
 
     assert guard.wait_reason(4) == reason

@@ -140,3 +140,10 @@ def test_a_replica_that_joins_again_after_a_fence_has_not_failed_again() -> None
     assert said[2] == "replica 1 is averaging again, 2.00 s after its failure"
     assert said[-1] == "replica 1 has joined the averaging"
     assert run_state.recovery(1, 1).donors == (0,)
+
+
+@pytest.mark.parametrize(
+    ("numbers", "text"), [([], "no replica"), ([0, 0], "replica 0"), ([0, 1, 2], "replicas 0, 1 and 2")]
+)
+def test_replicas_are_listed_as_in_a_sentence(numbers, text):
+    assert messages.slots(numbers) == text
