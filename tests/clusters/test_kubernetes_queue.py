@@ -94,8 +94,11 @@ def test_a_restricted_namespace_takes_pods_with_a_template(cluster, namespace, m
     queue.check()
     assert not remaining_objects(cluster, namespace)
     command = ("/busybox", "sh", "-c", "echo $A $GREETING $(/busybox id -u) /shared/*")
-    job = queue.submit(JobRequest(name="job", hosts=1, command=command, environment={"A": "b"}))
-    assert "exit code 0" in wait_for_phase(queue, job, JobPhase.ENDED).reason
+    request = JobRequest(name="job", hosts=1, command=command, environment={"A": "b"})
+    job = queue.submit(request)
+    ended = wait_for_phase(queue, job, JobPhase.ENDED)
+    assert "exit code 0" in ended.reason
+    assert queue.read_outputs(request, ended.hosts) == {ended.hosts[0]: "b hello 1234 /shared/x\n"}
     queue.cancel(job)
     assert (cluster.log / "job-0.log").read_text(encoding="utf-8") == "b hello 1234 /shared/x\n"
 

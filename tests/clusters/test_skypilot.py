@@ -86,7 +86,7 @@ def test_a_job_gets_a_fallback_and_its_files_and_an_impossible_one_is_refused(
         notice_s=0,
     )
     output = tmp_path / "said"
-    script = f"echo $(cat ~/installed) $TOKEN $SKYPILOT_NODE_RANK $SLURM_JOB_PARTITION > {output}; exec sleep 600"
+    script = f"echo $(cat ~/installed) $TOKEN $SKYPILOT_NODE_RANK $SLURM_JOB_PARTITION | tee {output}; exec sleep 600"
     request = JobRequest(name="job", hosts=1, command=("sh", "-c", script), environment={"TOKEN": "secret"})
     queue = SkypilotQueue(settings)
     queue.check()
@@ -97,6 +97,7 @@ def test_a_job_gets_a_fallback_and_its_files_and_an_impossible_one_is_refused(
     job = queue.submit(request)
     wait_until(lambda: output.exists() and output.stat().st_size, within_s=WAIT_S)
     assert output.read_text(encoding="utf-8") == "copied secret 0 main\n"
+    wait_until(lambda: " 0 main" in queue.read_outputs(request, ())[job], within_s=WAIT_S)
     queue.cancel(job)
     sky.inside(sky.slurm.wait_until_idle, WAIT_S)
 

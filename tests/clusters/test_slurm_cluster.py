@@ -179,10 +179,13 @@ def test_a_job_waits_for_its_nodes_and_runs_once_on_each(
     log = logs / "second.log"
     expected = {f"{part}: {part} {node} secret" for part, node in enumerate(nodes)}
     wait_until(lambda: log.exists() and expected <= set(log.read_text().splitlines()), within_s=SLURM_S)
+    outputs = queue.read_outputs(job_request("second", 2), nodes)
+    assert outputs == {node: f"{part} {node} secret\n" for part, node in enumerate(nodes)}
 
     # From outside; and what is over can be cancelled.
     slurm.slurm("scancel", second)
     assert wait_for_end(queue, second).startswith(("CANCELLED", "COMPLETING"))
+    wait_until(lambda: queue.look(second).hosts == nodes, within_s=SLURM_S)
     queue.cancel(second)
     queue.cancel("9999")
     assert queue.look("9999").phase is JobPhase.ENDED

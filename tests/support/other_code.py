@@ -8,6 +8,8 @@ from tests.support.paths import ROOT
 
 GREETING = f"code_digest {code_digest()}"
 """The first line of a worker that has this code."""
+WITHOUT_TLS = "host_worker.py: error: unrecognized arguments: --tls"
+"""The last line of a worker of release 0.1, in a run with TLS."""
 
 
 def copy_package(folder: Path, *, version: str, changed: bool = False) -> None:

@@ -7,9 +7,10 @@ wrong poll never costs a replica its hosts.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import re
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
@@ -21,7 +22,7 @@ from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.futures import loop_time
 from elastic_train.orchestrator.certificates import authority_of
 from elastic_train.orchestrator.scheduler.interface import Allocation, HostFailed, Scheduler, retry_until_cancelled
-from elastic_train.orchestrator.scheduler.other_code import CodeRefusals, OtherCode, describe_other_code
+from elastic_train.orchestrator.scheduler.other_code import CodeRefusals, OtherCode, describe_other_code, version_in
 from elastic_train.orchestrator.scheduler.queue import (
     BatchQueue,
     JobLook,
@@ -52,6 +53,7 @@ _MAX_CALLS = 16
 """Maximum of concurrent calls to the batch system."""
 _REASON_S = 3.0
 """Timeout for querying why a host was lost. The loss itself is already known."""
+_OUTPUT_S = 30.0
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -282,7 +284,7 @@ class BatchScheduler(Scheduler):
         listening = [asyncio.ensure_future(worker.link.wait_for_port()) for worker in workers]
         try:
             await asyncio.wait(listening, timeout=self._settings.start_timeout_s)
-            self._refuse_other_code(workers)
+            self._refuse_other_code({worker.host: worker.link.other_version for worker in workers})
             for worker, port in zip(workers, listening, strict=True):
                 if not port.done() or port.result() is None:
                     self._failed_hosts.record([worker.host], loop_time())
@@ -306,13 +308,20 @@ class BatchScheduler(Scheduler):
         self._allocated_jobs.add(job)
         return BatchAllocation(name=name, hosts=hosts, job=job)
 
-    def _refuse_other_code(self, workers: Sequence[ConnectedWorker]) -> None:
-        """Raise ``OtherCode`` if any of a job's hosts has other code. The next jobs avoid all of those."""
-        if refused := [worker for worker in workers if worker.link.other_version]:
-            first, *others = names = [worker.host for worker in refused]
+    def _refuse_other_code(self, versions: Mapping[str, str]) -> None:
+        """Raise ``OtherCode`` for those of a job's hosts that have shown another version. The next jobs avoid them."""
+        if names := [host for host, version in versions.items() if version]:
+            first, *others = names
             self._failed_hosts.record(names, loop_time())
             also = f" (nor can {', '.join(others)})" if others else ""
-            raise OtherCode(f"{first} cannot be used{also}: it {describe_other_code(refused[0].link.other_version)}")
+            raise OtherCode(f"{first} cannot be used{also}: it {describe_other_code(versions[first])}")
+
+    async def _refuse_by_output(self, job: BatchJob, hosts: Sequence[str]) -> None:
+        """As ``_refuse_other_code``, for hosts that have exited before they called."""
+        reading = self._run_in_thread(partial(self._queue.read_outputs, job.request, hosts))
+        with contextlib.suppress(QueueUnreachable, TimeoutError):
+            outputs = await asyncio.wait_for(reading, _OUTPUT_S)
+            self._refuse_other_code({host: version_in(output) for host, output in outputs.items()})
 
     async def _wait_for_workers(self, name: str, job: BatchJob, expected: JobWorkers) -> list[ConnectedWorker]:
         """Wait for the hosts, however long the job is pending.
@@ -330,7 +339,7 @@ class BatchScheduler(Scheduler):
                 if complete.done():
                     return complete.result()
                 # A refused worker exits, which may end its job before the other hosts have called.
-                self._refuse_other_code(expected.workers)
+                self._refuse_other_code({worker.host: worker.link.other_version for worker in expected.workers})
                 if status is None:
                     continue
                 match status.phase:
@@ -347,11 +356,13 @@ class BatchScheduler(Scheduler):
                         if loop_time() - runs_since > self._settings.start_timeout_s:
                             connected = {worker.host for worker in expected.workers}
                             self._failed_hosts.record(set(status.hosts) - connected, loop_time())
+                            await self._refuse_by_output(job, status.hosts)
                             raise HostFailed(
                                 f"job {job.job_id} runs, but its hosts did not call within scheduler.start_timeout_s = "
                                 f"{self._settings.start_timeout_s:g} s: see logs/hosts"
                             )
                     case JobPhase.ENDED:
+                        await self._refuse_by_output(job, status.hosts)
                         raise HostFailed(f"job {job.job_id} ended before its hosts called: {status.reason}")
         finally:
             complete.cancel()

@@ -73,7 +73,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--isolation", type=float, default=60.0, help="seconds without input after which it ends")
     parser.add_argument("--tls", action="store_true", help="get a certificate from the controller, and require TLS")
     parser.add_argument("--site_tls", nargs=3, type=Path, help="the site's own certificate, key and authority")
-    options = parser.parse_args(arguments)
+    # A later release may pass more flags. The comparison of the code then tells its controller why this host refuses.
+    options, _ = parser.parse_known_args(arguments)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname).1s %(name)s: %(message)s")
     if options.folder and os.path.isdir(options.folder):
         os.chdir(options.folder)

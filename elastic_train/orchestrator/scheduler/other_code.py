@@ -24,6 +24,11 @@ WITHOUT_DIGEST = "0.3 or older"
 REMEDY = "install the controller's code on every host, in its image or for scheduler.python"
 
 
+def version_in(output: str) -> str:
+    """Return "0.1" if a worker's output shows that release, else "". It knows no TLS, and exits before it greets."""
+    return "0.1" if "error: unrecognized arguments: --tls" in output else ""
+
+
 def describe_other_code(version: str) -> str:
     """Compare the version of a host whose digest differs with this process's. The host is the sentence's subject."""
     if version == full_version():

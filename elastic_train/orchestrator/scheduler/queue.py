@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 
@@ -90,6 +90,10 @@ class BatchQueue(ABC):
         Raises:
             QueueUnreachable: there was no answer, or an inconclusive one.
         """
+
+    def read_outputs(self, request: JobRequest, hosts: Sequence[str]) -> Mapping[str, str]:
+        """Return the end of what a job has printed on its ``hosts``, by host. Raises as ``look`` does."""
+        return {}
 
     @abstractmethod
     def cancel(self, job: str) -> None:

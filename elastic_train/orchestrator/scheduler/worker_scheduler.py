@@ -19,15 +19,13 @@ from elastic_train.config import RunConfig
 from elastic_train.futures import from_storage, loop_time
 from elastic_train.orchestrator.certificates import Authority, authority_of
 from elastic_train.orchestrator.scheduler.interface import Allocation, HostFailed, Scheduler, retry_until_cancelled
-from elastic_train.orchestrator.scheduler.other_code import CodeRefusals, OtherCode, describe_other_code
+from elastic_train.orchestrator.scheduler.other_code import CodeRefusals, OtherCode, describe_other_code, version_in
 from elastic_train.orchestrator.scheduler.worker_link import LinkedHost, WorkerLink
-from elastic_train.replica.health.error_text import last_words
+from elastic_train.replica.health.error_text import last_words, read_tail
 from elastic_train.storage.relay import Relay
 
-_LOG_TAIL_BYTES = 4000
-"""Bytes at the end of the program's log that may explain its exit."""
 _LOG_WAIT_S = 3.0
-_LOG_BEGIN = b"starting a worker\n"
+_LOG_BEGIN = "starting a worker\n"
 """What stands before this line in the log belongs to an earlier attempt."""
 
 _LOGOUT_S = 5.0
@@ -82,7 +80,7 @@ class RemoteWorker:
         """
         try:
             with contextlib.closing(Relay(self._log)) as log:
-                log.write(_LOG_BEGIN)
+                log.write(_LOG_BEGIN.encode())
                 self._process = process = await asyncio.create_subprocess_exec(
                     *self._command,
                     stdin=asyncio.subprocess.PIPE,
@@ -101,11 +99,12 @@ class RemoteWorker:
             port = await asyncio.wait_for(self._link.wait_for_port(), timeout_s)
         except TimeoutError as error:
             raise HostFailed(f"it did not start a worker within scheduler.start_timeout_s = {timeout_s:g} s") from error
-        if self._link.other_version:
-            raise OtherCode(f"it {describe_other_code(self._link.other_version)}")
-        if port is None:
-            raise HostFailed(f"{await self.lost()}{await self._read_last_log_line(log)}")
-        return port
+        if port is not None:
+            return port
+        failure = "" if self._link.other_version else f"{await self.lost()}{await self._read_last_log_line(log)}"
+        if version := self._link.other_version or version_in(failure):
+            raise OtherCode(f"it {describe_other_code(version)}")
+        raise HostFailed(failure)
 
     @property
     def link(self) -> WorkerLink:
@@ -143,16 +142,9 @@ class RemoteWorker:
         # The relay's end shows that the disk answers.
         if not await from_storage(relay.wait, _LOG_WAIT_S) or relay.has_failed:
             return ""
-        tail = await from_storage(_read_tail, self._log)
-        reason = last_words(tail.rpartition(_LOG_BEGIN)[2].decode(errors="replace"))
+        tail = await from_storage(read_tail, self._log)
+        reason = last_words(tail.rpartition(_LOG_BEGIN)[2])
         return f": {reason}" if reason else ""
-
-
-def _read_tail(path: Path) -> bytes:
-    with contextlib.suppress(OSError), path.open("rb") as log:
-        log.seek(max(0, os.fstat(log.fileno()).st_size - _LOG_TAIL_BYTES))
-        return log.read()
-    return b""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)

@@ -28,6 +28,7 @@ __all__ = [
     "launch",
     "optimize",
     "status",
+    "tail_logs",
 ]
 
 
@@ -98,6 +99,11 @@ def status(cluster_names=None, refresh=StatusRefreshMode.NONE):
 
 def job_status(cluster_name):
     return ("job_status", cluster_name)
+
+
+def tail_logs(cluster_name, job_id, follow, tail=0, output_stream=None):
+    output_stream.write(_record_call("tail_logs", follow=follow)["clusters"][cluster_name]["output"])
+    return 100
 
 
 def api_cancel(request_ids=None, silent=False):

@@ -14,8 +14,8 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Mapping
-from contextlib import closing
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
@@ -171,6 +171,17 @@ class KubernetesQueue(BatchQueue):
             if error.status == 404 and error.reason == "NotFound":
                 return JobLook(phase=JobPhase.ENDED, reason=f"the MonarchMesh {objects.mesh_name(job)} is gone")
             raise QueueUnreachable(str(error)) from error
+
+    def read_outputs(self, request: JobRequest, hosts: Sequence[str]) -> Mapping[str, str]:
+        outputs = {}
+        try:
+            for pod in self._api.list_pods(self._selector(request.name)):
+                # A pod that has not started has no log.
+                with suppress(ApiFailed):
+                    outputs[pod.get("spec", {}).get("nodeName", "")] = self._api.read_log(pod["metadata"]["name"])
+        except ApiFailed as error:
+            raise QueueUnreachable(str(error)) from error
+        return outputs
 
     def cancel(self, job: str) -> None:
         self._save_logs(job)

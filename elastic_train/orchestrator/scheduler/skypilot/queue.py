@@ -11,6 +11,7 @@ import os
 import shlex
 import subprocess
 import sys
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -93,6 +94,10 @@ class SkypilotQueue(BatchQueue):
 
     def look(self, job: str) -> JobLook:
         return job_status(self._ask("look", cluster=job, request=self._launches.get(job, "")))
+
+    def read_outputs(self, request: JobRequest, hosts: Sequence[str]) -> Mapping[str, str]:
+        # Its machines have one image and one setup, so the cluster's name stands for them all.
+        return {request.name: _text(self._ask("read_output", cluster=request.name), "output")}
 
     def cancel(self, job: str) -> None:
         self._ask("cancel", cluster=job, request=self._launches.get(job, ""))

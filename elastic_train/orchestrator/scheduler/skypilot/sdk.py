@@ -6,6 +6,7 @@ and the response JSON on stdout. SkyPilot's own output goes to stderr.
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import re
@@ -74,6 +75,13 @@ def look(sky: Any, *, cluster: str, request: str) -> Answer:
     return answer
 
 
+def read_output(sky: Any, *, cluster: str) -> Answer:
+    """Return the last lines that a cluster's command has printed."""
+    output = io.StringIO()
+    sky.tail_logs(cluster, None, follow=False, tail=100, output_stream=output)
+    return {"output": output.getvalue()}
+
+
 def cancel(sky: Any, *, cluster: str, request: str) -> Answer:
     """Cancel the launch and shut its machines down, without waiting."""
     if request:
@@ -84,7 +92,7 @@ def cancel(sky: Any, *, cluster: str, request: str) -> Answer:
 
 
 HANDLERS: dict[str, Callable[..., Answer]] = {
-    handler.__name__: handler for handler in (check, rehearse, launch, look, cancel)
+    handler.__name__: handler for handler in (check, rehearse, launch, look, read_output, cancel)
 }
 
 

@@ -114,7 +114,7 @@ class SlurmJob:
     reason: str = ""
     """Why it waits or how it ended."""
     nodes: str = ""
-    """Its nodes while it runs, as SLURM writes lists."""
+    """Its nodes once it has run, as SLURM writes lists."""
     is_preempted: bool = False
 
 
@@ -349,11 +349,15 @@ def parse_job(line: str) -> SlurmJob:
     state, reason = fields.get("JobState", ""), fields.get("Reason", "None")[:_REASON_LIMIT]
     reason = "" if reason == "None" else reason.replace("_", " ")
     is_preempted = fields.get("PreemptTime", "None") != "None"
+    nodes = fields.get("NodeList", "").removeprefix("(null)")
+    if len(nodes) > _HOSTLIST_LIMIT or nodes.startswith("-") or not nodes.isprintable():
+        raise QueueUnreachable(f"scontrol printed {nodes[:80]!r}, which is not a list of nodes")
     if state in _ENDED:
         # COMPLETING hides the final state. A cancelled job's reason says why it waited, not why it ended.
         final_state = "PREEMPTED" if state == "COMPLETING" and is_preempted else state
         details = (final_state, "" if state == "CANCELLED" else reason, _describe_exit(fields.get("ExitCode", "")))
-        return SlurmJob(phase=JobPhase.ENDED, reason=" ".join(filter(None, details)), is_preempted=is_preempted)
+        reason = " ".join(filter(None, details))
+        return SlurmJob(phase=JobPhase.ENDED, reason=reason, nodes=nodes, is_preempted=is_preempted)
     if state in _PENDING:
         # Some have a list of nodes behind them.
         meaning = _MEANINGS.get(reason.split(",")[0])
@@ -361,9 +365,6 @@ def parse_job(line: str) -> SlurmJob:
         return SlurmJob(phase=JobPhase.PENDING, reason=" ".join(filter(None, details)), is_preempted=is_preempted)
     if state not in _RUNNING:
         raise QueueUnreachable(f"scontrol printed the job state {state[:80]!r}, which is not known")
-    nodes = fields.get("NodeList", "").removeprefix("(null)")
-    if len(nodes) > _HOSTLIST_LIMIT or nodes.startswith("-") or not nodes.isprintable():
-        raise QueueUnreachable(f"scontrol printed {nodes[:80]!r}, which is not a list of nodes")
     return SlurmJob(phase=JobPhase.RUNNING, nodes=nodes, is_preempted=is_preempted)
 
 

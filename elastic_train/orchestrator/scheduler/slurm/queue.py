@@ -7,7 +7,8 @@ the answers of SLURM 22.05. It needs a port that is free on all nodes, and its w
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Mapping
+import re
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
 from elastic_train import runtime
@@ -25,9 +26,11 @@ from elastic_train.orchestrator.scheduler.slurm import commands
 from elastic_train.orchestrator.scheduler.slurm.sbatch_script import replica_script
 from elastic_train.orchestrator.scheduler.slurm.site_defaults import job_environment
 from elastic_train.process_setup import current_folder
+from elastic_train.replica.health.error_text import read_tail
 
 _GRACE_S = 10.0
 """Added to the replica's own time to drain, and to write the last checkpoint."""
+_OUTPUT_BYTES = 4000
 
 
 class SlurmQueue(BatchQueue):
@@ -69,6 +72,16 @@ class SlurmQueue(BatchQueue):
         if status is None:
             return JobLook(phase=JobPhase.ENDED, reason="SLURM does not know it any more")
         return JobLook(phase=status.phase, reason=status.reason, hosts=commands.expand_hostlist(status.nodes))
+
+    def read_outputs(self, request: JobRequest, hosts: Sequence[str]) -> Mapping[str, str]:
+        if len(hosts) != request.hosts:
+            # A completing job lists only the nodes that are still busy, so their indices are unknown.
+            return {}
+        output = read_tail(self._logs / f"{request.name}.log", _OUTPUT_BYTES * len(hosts))
+        if len(hosts) == 1:
+            return {hosts[0]: output}
+        # srun begins each line with the host's index.
+        return {host: "".join(re.findall(rf"(?m)^ *{index}: (.*\n)", output)) for index, host in enumerate(hosts)}
 
     def leaving(self, hosts: Collection[str]) -> Mapping[str, str]:
         return commands.list_draining(hosts) if hosts else {}

@@ -2,7 +2,7 @@
 
 import asyncio
 import threading
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import Any
@@ -22,7 +22,7 @@ from elastic_train.orchestrator.scheduler.queue import (
     QueueUnreachable,
 )
 from elastic_train.release import full_version
-from tests.support.other_code import GREETING
+from tests.support.other_code import GREETING, WITHOUT_TLS
 from tests.support.waiting import until
 
 TIMEOUT_S = 60.0
@@ -334,6 +334,38 @@ def test_two_jobs_with_other_code_end_a_run_of_one_replica() -> None:
     )
     assert [request.avoid for request in queue.requests] == [(), ("node0", "node1")]
     assert queue.cancelled == ["1", "2"]
+
+
+@pytest.mark.parametrize("phase", [JobPhase.ENDED, JobPhase.RUNNING])
+def test_a_host_that_exits_on_the_flag_for_tls_is_refused_by_name(phase: JobPhase) -> None:
+    class Printing(Scripted):
+        def read_outputs(self, request: JobRequest, hosts: Sequence[str]) -> Mapping[str, str]:
+            return dict(zip(hosts, ("starting\n", f"usage\n{WITHOUT_TLS}\n"), strict=True))
+
+    async def scenario() -> tuple[Scripted, str]:
+        queue = Printing(JobLook(phase=phase, hosts=("node0", "node1")), calls=9)
+        async with scheduler_of(queue, [], hosts=2, replicas=1, start_timeout_s=0.05) as scheduler:
+            with pytest.raises(EnvironmentProblem) as problem:
+                await asyncio.wait_for(scheduler.allocate("replica_0"), TIMEOUT_S)
+        return queue, str(problem.value)
+
+    queue, reason = asyncio.run(scenario())
+    assert reason.startswith("replica_0 gets no hosts: node1 cannot be used: it has elastic_train 0.1, but the")
+    assert "node1" in queue.requests[1].avoid
+
+
+def test_a_job_whose_output_cannot_be_read_fails_with_its_own_reason() -> None:
+    class Unreadable(Scripted):
+        def read_outputs(self, request: JobRequest, hosts: Sequence[str]) -> Mapping[str, str]:
+            raise QueueUnreachable("away")
+
+    async def scenario() -> list[str]:
+        notes: list[str] = []
+        async with scheduler_of(Unreadable(ENDED, RUNNING), notes) as scheduler:
+            await asyncio.wait_for(scheduler.allocate("replica_0"), TIMEOUT_S)
+        return notes
+
+    assert asyncio.run(scenario()) == ["replica_0: no hosts: job 1 ended before its hosts called: CANCELLED"]
 
 
 def test_a_run_ends_only_once_every_replica_has_been_refused_twice() -> None:

@@ -104,6 +104,16 @@ def test_the_host_worker_ends_at_the_empty_heartbeat_of_an_earlier_release() -> 
     assert f"this host has elastic_train {full_version()}, and the controller has other code" in done.stderr
 
 
+def test_the_host_worker_tells_its_version_although_a_later_release_passes_new_flags() -> None:
+    command = [sys.executable, "-m", "elastic_train.orchestrator.scheduler.host_worker", "--address", "127.0.0.1"]
+
+    done = subprocess.run(
+        [*command, "--new", "1"], input="\n", capture_output=True, text=True, timeout=TIMEOUT_S, check=False
+    )
+
+    assert (done.returncode, done.stdout.split()[-1]) == (1, full_version())
+
+
 def test_the_host_worker_reports_deaths_unless_monarchs_worker_has_died(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "elastic_train.orchestrator.scheduler.host_worker", "--address", "127.0.0.1"]
 

@@ -12,7 +12,7 @@ from elastic_train.orchestrator.scheduler import interface, worker_link
 from elastic_train.orchestrator.scheduler.other_code import REMEDY
 from elastic_train.orchestrator.scheduler.ssh import SshScheduler
 from elastic_train.release import full_version
-from tests.support.other_code import GREETING, copy_package
+from tests.support.other_code import GREETING, WITHOUT_TLS, copy_package
 from tests.support.waiting import until
 
 TIMEOUT_S = 60.0
@@ -80,8 +80,9 @@ def test_a_real_worker_with_one_changed_line_is_refused_and_a_copy_of_another_ve
         ("echo key AAAA; cat > /dev/null", "0.3 or older"),
         ("echo port 4711; cat > /dev/null", "0.3 or older"),
         ("echo listening 4711; cat > /dev/null", "0.3 or older"),
+        (f"echo usage >&2; echo {WITHOUT_TLS} >&2; exit 2", "0.1"),
     ],
-    ids=["newer", "0.2 and 0.3 with TLS", "0.3", "0.1 and 0.2"],
+    ids=["newer", "0.2 and 0.3 with TLS", "0.3", "0.1 and 0.2", "0.1 with TLS"],
 )
 def test_a_run_ends_if_its_first_hosts_have_other_code(tmp_path: Path, script: str, version: str) -> None:
     with pytest.raises(EnvironmentProblem) as problem:
@@ -117,8 +118,7 @@ def test_one_host_with_the_right_code_keeps_the_run_trying(tmp_path: Path) -> No
 
 
 def test_a_host_that_ends_before_its_greeting_is_named_with_its_last_words(tmp_path: Path) -> None:
-    """So does release 0.1, which knows no TLS."""
-    error, notes = "error: unrecognized arguments: --tls", list[str]()
+    error, notes = "No module named elastic_train", list[str]()
     first = notes_of_retries(scheduler_of(tmp_path, notes, {A: f"echo {error} >&2; exit 2"}), notes)[0]
     assert first == f"replica_0: no hosts: {A} cannot be used: its remote shell ended with code 2: {error}"
 

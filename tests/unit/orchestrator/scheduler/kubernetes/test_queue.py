@@ -286,6 +286,15 @@ def test_a_server_that_never_answers_or_is_not_there_is_unreachable(api, make_qu
         make_queue(context="wrong").cancel(job)
 
 
+def test_the_outputs_of_a_job_are_the_logs_of_its_started_pods_by_node(api, make_queue):
+    queue = make_queue()
+    queue.submit(job_request())
+    for index in range(2):
+        api.objects["pods", f"{JOB}-{index}"]["spec"]["nodeName"] = f"node{index}"
+    api.logs[f"{JOB}-1"] = "no accelerator here\n"
+    assert queue.read_outputs(job_request(), ("node0", "node1")) == {"node1": "no accelerator here\n"}
+
+
 def test_pod_logs_are_saved_when_the_job_is_cancelled(api, make_queue, tmp_path):
     queue = make_queue()
     job = queue.submit(job_request())

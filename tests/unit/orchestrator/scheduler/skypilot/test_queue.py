@@ -59,6 +59,12 @@ def job_request() -> JobRequest:
     return JobRequest(name=JOB, hosts=2, command=("python3", "-c", "print('a b')"), environment={"TOKEN": "s3cret"})
 
 
+def test_the_output_of_a_job_goes_by_the_name_of_its_cluster(cloud, make_queue):
+    cloud.cluster(status="UP", job="FAILED", output="no accelerator here\n")
+    assert make_queue().read_outputs(job_request(), ()) == {JOB: "no accelerator here\n"}
+    assert cloud.calls("tail_logs") == [{"follow": False}]
+
+
 def test_the_launched_task_has_the_settings_of_the_config(cloud, make_queue):
     queue = make_queue(
         infra="aws/us-east-1",

@@ -39,7 +39,8 @@ def test_a_state_is_a_phase_with_its_reason(text: str, phase: JobPhase, reason: 
     assert parse_job(text) == SlurmJob(phase=phase, reason=reason)
 
 
-def test_a_running_job_has_its_own_nodes() -> None:
+def test_a_job_that_runs_or_has_ended_has_its_own_nodes() -> None:
+    assert parse_job(line("FAILED", nodes="n[1-2]")).nodes == "n[1-2]"
     assert parse_job(line("RUNNING", nodes="n[1-2]")) == SlurmJob(phase=RUNNING, nodes="n[1-2]")
 
 

@@ -6,6 +6,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -187,6 +188,17 @@ def test_a_job_has_ended_only_when_slurm_says_so(cluster, queue_of) -> None:
     assert queue.look("5") == JobLook(phase=JobPhase.RUNNING, hosts=("n1", "n2"))
     assert queue.look("5") == JobLook(phase=JobPhase.ENDED, reason="SLURM does not know it any more")
     assert not cluster.calls("squeue")
+
+
+def test_each_node_gets_its_own_lines_of_the_output(tmp_path) -> None:
+    queue = SlurmQueue(RunConfig(), tmp_path)
+    request = JobRequest(name="job", hosts=11, command=("true",), environment={})
+    nodes = [f"n{index}" for index in range(11)]
+    (tmp_path / "job.log").write_text("setup\n 0: a\n10: b\n 0: 1: c\nsrun: error\n")
+
+    assert queue.read_outputs(request, nodes) == dict.fromkeys(nodes, "") | {"n0": "a\n1: c\n", "n10": "b\n"}
+    assert queue.read_outputs(request, nodes[1:]) == {}
+    assert "setup" in queue.read_outputs(replace(request, hosts=1), ["n5"])["n5"]
 
 
 def test_nodes_that_are_being_emptied_are_named_with_the_reason(cluster, queue_of) -> None:
