@@ -19,7 +19,7 @@ from elastic_train.config.model.flavors import EMBEDDED_VOCABULARY
 from elastic_train.config.model.schema import ModelConfig, shape_of
 from elastic_train.config.source_schema import SourceConfig
 from elastic_train.config.validation_checks import names_held_out_data
-from elastic_train.data.files.conversations import ROLES, messages_of, read_conversations
+from elastic_train.data.files.conversations import ROLES, fault_of, messages_of, read_conversations
 from elastic_train.data.files.token_files import check_token_files
 from elastic_train.data.files.token_formats import describe
 from elastic_train.data.holdout import Holdout, choose, holdout_of_tokens
@@ -242,7 +242,8 @@ def _trial_text(source: Source) -> str:
         return _ENGLISH
     texts = [text for path in spread_files(source, _TRIAL_FILES) for text in first_texts(source, path, _TRIAL_RECORDS)]
     if source.is_chat:
-        texts = [message["content"] for stored in texts for message in messages_of(stored)[:_TRIAL_MESSAGES]]
+        conversations = (stored for stored in texts if not fault_of(stored))
+        texts = [message["content"] for stored in conversations for message in messages_of(stored)[:_TRIAL_MESSAGES]]
     return "\n".join(text[:_TRIAL_CHARS] for text in texts).encode(errors="ignore").decode()
 
 
@@ -305,9 +306,12 @@ def _check_conversations(source: Source, hf_assets_path: str, seq_len: int) -> l
     if not source.is_local:
         return []
     encoder = Encoder.load(folder, template)
-    lengths, roles, has_answer = list[int](), set[str](), False
+    lengths, roles, faults, has_answer = list[int](), set[str](), list[str](), False
     for path in spread_files(source, _TRIAL_FILES):
         for number, stored in islice(read_conversations(path, source.kind, source.selection), _TRIAL_RECORDS):
+            if fault := fault_of(stored):
+                faults.append(f"{path}, record {number} is trained on as plain text: {fault}")
+                continue
             try:
                 ids, loss_mask = encoder.conversation(stored)
             except ValueError as error:
@@ -326,10 +330,9 @@ def _check_conversations(source: Source, hf_assets_path: str, seq_len: int) -> l
         raise EnvironmentProblem(
             f"only the assistant's tokens count in the loss, and the first conversations have none: {remedy}"
         )
-    unknown = sorted(roles - ROLES)
-    notes = [f'only messages of the role "assistant" count in the loss, and not those of {listed(unknown)}'] * bool(
-        unknown
-    )
+    notes = faults[:1]
+    if unknown := sorted(roles - ROLES):
+        notes.append(f'only messages of the role "assistant" count in the loss, and not those of {listed(unknown)}')
     if not (longer := sum(length > seq_len for length in lengths)):
         return notes
     return [

@@ -146,9 +146,13 @@ def source_of(config: RunConfig, section: str) -> Source:
     """Find the dataset of a config's section. Raises as ``find_source`` does."""
     settings = config.validation if section == VALIDATION else training_sources(config)[section]
     source = find_source(settings.dataset, settings.dataset_path, Selection.of(settings, section))
-    # Strings can also be trained on as they are.
-    if source.is_chat and _lacks_template(config.model.hf_assets_path) and _column_of(source).form == "strings":
-        return replace(source, is_chat=False)
+    if source.is_chat and (column := _column_of(source)).form == "strings":
+        # Strings can also be trained on as they are.
+        if _lacks_template(config.model.hf_assets_path):
+            return replace(source, is_chat=False)
+        # This column was not named, but chosen for its conversations.
+        if column.fault:
+            raise EnvironmentProblem(f'{source.subject} has no valid conversation in "{CHAT_COLUMN}": {column.fault}')
     return source
 
 

@@ -43,11 +43,6 @@ class Column(NamedTuple):
     """Of strings that only look like conversations: why the first is none. Empty if any of them is one."""
 
 
-def is_plain_text(value: Any) -> bool:
-    """Return whether a value is a string other than the JSON of a valid conversation. Null is an empty text."""
-    return value is None or (isinstance(value, str) and bool(_fault_of(value)))
-
-
 def conversation_text(value: Any) -> str:
     """Return the stored form of a conversation: a list of messages, or the JSON of one.
 
@@ -68,6 +63,16 @@ def conversation_text(value: Any) -> str:
         return json.dumps(stored, ensure_ascii=False, separators=(",", ":"))
     except RecursionError as error:
         raise ValueError("the conversation is nested too deeply: remove it") from error
+
+
+def stored_form(value: Any) -> str:
+    """As ``conversation_text``, but a string that is no conversation stays as it is, and trains as plain text."""
+    try:
+        return conversation_text(value)
+    except ValueError:
+        if isinstance(value, str):
+            return value
+        raise
 
 
 def messages_of(stored: str) -> list[dict[str, Any]]:
@@ -146,14 +151,15 @@ def peek_column(paths: Sequence[Location], kind: str, selection: Selection) -> C
         if not isinstance(first, str) or selection.column == TEXT_COLUMN or not _BEGINS.match(first):
             return Column("text")
         # One bad record must not turn the conversations after it into text, on which the loss has no mask.
-        fault = _fault_of(first)
-        return Column("strings", fault if fault and all(map(_fault_of, values)) else "")
+        fault = fault_of(first)
+        return Column("strings", fault if fault and all(map(fault_of, values)) else "")
     except (EnvironmentProblem, OSError):
         # Reading the records reports the cause.
         return Column("unreadable")
 
 
-def _fault_of(value: Any) -> str:
+def fault_of(value: Any) -> str:
+    """Return why a value is no conversation; empty if it is one."""
     try:
         conversation_text(value)
     except ValueError as error:
@@ -170,12 +176,12 @@ def conversations_in(path: Location, cells: Iterable[Cell]) -> Iterator[Record]:
     """Yield the conversations in some records of a file. Records without messages are skipped.
 
     Raises:
-        EnvironmentProblem: a record holds something else; the message names it.
+        EnvironmentProblem: ``stored_form`` refuses a record; the message names it.
     """
     for unit, number, value in cells:
         if value not in _NOTHING:
             try:
-                yield number, conversation_text(value)
+                yield number, stored_form(value)
             except ValueError as error:
                 raise EnvironmentProblem(f"{path}, {unit} {number}: {error}") from error
 

@@ -20,7 +20,7 @@ import numpy as np
 import pyarrow as pa
 
 from elastic_train.data import read_monitor
-from elastic_train.data.files.conversations import conversation_text, is_plain_text
+from elastic_train.data.files.conversations import stored_form
 from elastic_train.data.hub import read_with_retries, reason_of
 from elastic_train.data.position import ShardPosition
 from elastic_train.data.selection import EVERYTHING, Selection
@@ -341,20 +341,13 @@ class Documents:
         if not read_monitor.begin_record(name):
             return Document(at, name, None)
         text = self._text(record)
-        # Only the column's name says that a stream has conversations. It may have plain texts.
-        if self._is_chat and not is_plain_text(text):
+        if self._is_chat and text is not None:
             try:
-                text = conversation_text(text)
+                text = stored_form(text)
             except ValueError as error:
                 raise DataError(
                     f'{name} has no conversation in its "{self._selection.column}" field: {error}'
                 ) from error
-        elif self._is_chat and text:
-            read_monitor.current().note(
-                f'{self._name} has strings in "{self._selection.column}" that are no conversations, that is, no JSON '
-                'lists of objects with "role" and "content": they are trained on as plain text, and all their tokens '
-                "count in the loss"
-            )
         if text is not None and not isinstance(text, str):
             raise DataError(
                 f'{name} has no text in its "{self._selection.column}" field: {str(record)[:200]}; '

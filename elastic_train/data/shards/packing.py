@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
+import logging
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
@@ -26,12 +27,14 @@ from torchtitan.components.loss import IGNORE_INDEX
 from torchtitan.components.tokenizer import BaseTokenizer
 
 from elastic_train.data import read_monitor
-from elastic_train.data.files.conversations import is_plain_text
+from elastic_train.data.files.conversations import fault_of
 from elastic_train.data.host_cache.token_counts import windows
 from elastic_train.data.position import ShardPosition
 from elastic_train.data.shards.documents import Document, Shard
 from elastic_train.data.sources import DataError
 from elastic_train.data.tokenization.encoder import Encoder
+
+logger = logging.getLogger(__name__)
 
 # Stored positions count pieces, so changing this size moves them within long documents.
 PIECE_CHARS = 65_536
@@ -166,6 +169,7 @@ class ShardStream:
         self._tokenizer = tokenizer
         self._pieces = PieceTokenizer(tokenizer, piece_chars)
         self._is_chat = is_chat
+        self._has_met_plain_text = False
         self._seq_len = seq_len
         self._infinite = infinite
         self._position = start
@@ -242,8 +246,7 @@ class ShardStream:
         if document.text is None:
             return
         consumed, has_segment = offset, False
-        is_chat = self._is_chat and not is_plain_text(document.text)
-        segments_of = self._segments_of_conversation if is_chat else self._segments_of_text
+        segments_of = self._segments_of_conversation if self._is_chat else self._segments_of_text
         for segment in segments_of(document, document.text, piece):
             if consumed and consumed >= segment.length:
                 consumed -= segment.length
@@ -273,6 +276,14 @@ class ShardStream:
             yield _Segment(previous.tokens, document.at, previous.number, None, opens)
 
     def _segments_of_conversation(self, document: Document, text: str, piece: int) -> Iterator[_Segment]:
+        if text and not self._has_met_plain_text and (fault := fault_of(text)):
+            self._has_met_plain_text = True
+            logger.warning("%s is read as plain text: %s", document.name, fault)
+            # Without the record's name, so that the run shows it once and not for every shard.
+            read_monitor.current().note(
+                "the data has strings that are no valid conversations: they are trained on as plain text, and all "
+                'their tokens count in the loss; search logs/ for "read as plain text" to see examples and their faults'
+            )
         try:
             ids, mask = self._tokenizer.conversation(text)
         except ValueError as error:

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
 from functools import cached_property
 from itertools import takewhile
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from elastic_train.config import EnvironmentProblem
+from elastic_train.data.files.conversations import fault_of, messages_of
 from elastic_train.data.tokenization.chat_template import ChatTemplate, Span
 from elastic_train.data.tokenization.tokenizer import completed_config, load_tokenizer, special_tokens, stored_template
 
@@ -72,14 +72,17 @@ class Encoder:
         """Return the ids of ``apply_chat_template``, and for each whether it is the assistant's.
 
         Args:
-            stored: the JSON text of a list of messages.
+            stored: the JSON text of a list of messages. Any other text is encoded as it is, and all its ids count.
 
         Raises:
-            ValueError: it is no such list, there is no template, or the template fails on it.
+            ValueError: there is no template, or it fails on the conversation.
         """
+        if fault_of(stored):
+            ids = self.encode(stored, add_bos=True, add_eos=True)
+            return ids, [True] * len(ids)
         if self._template is None:
             raise ValueError("a conversation needs a chat template, but the encoder has none")
-        text, spans = self._template.render(_messages(stored))
+        text, spans = self._template.render(messages_of(stored))
         # JSON's escapes can hold half of a surrogate pair, which the tokenizer refuses.
         encoding = self._tokenizer.encode_batch([_SURROGATE.sub("\ufffd", text)], add_special_tokens=False)[0]
         return encoding.ids, _overlapping(encoding.offsets, spans)
@@ -118,21 +121,6 @@ def _begin_tokens(tokenizer: tokenizers.Tokenizer, known: str) -> list[int]:
     encoding = tokenizer.encode(known)
     ids: list[int] = encoding.ids
     return ids[: len(list(takewhile(bool, encoding.special_tokens_mask)))]
-
-
-def _messages(stored: str) -> list[dict[str, Any]]:
-    try:
-        messages = json.loads(stored)
-    except (ValueError, RecursionError) as error:
-        raise ValueError(f"the conversation is not JSON ({error})") from error
-    if not isinstance(messages, list):
-        raise ValueError('the conversation is no list of messages, each with "role" and "content"')
-    if not messages:
-        raise ValueError("the conversation has no messages")
-    for number, message in enumerate(messages, 1):
-        if not isinstance(message, dict) or not isinstance(message.get("role"), str):
-            raise ValueError(f'message {number} of the conversation has no "role", such as "user" or "assistant"')
-    return messages
 
 
 def _overlapping(tokens: list[tuple[int, int]], spans: list[Span]) -> list[bool]:

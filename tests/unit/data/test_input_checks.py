@@ -166,7 +166,7 @@ def test_strings_that_only_look_like_conversations_are_text(tmp_path: Path, text
 
 
 @pytest.mark.parametrize("good_file", ["b.jsonl", "c.jsonl"])
-def test_a_bad_first_conversation_in_a_string_is_refused_if_others_are_good(tmp_path: Path, good_file: str) -> None:
+def test_a_bad_first_conversation_in_a_string_is_a_note_if_others_are_good(tmp_path: Path, good_file: str) -> None:
     bad, good = (json.dumps([{"role": "assistant", "content": content}]) for content in ([{"type": "image"}], "a"))
     (folder := tmp_path / "data").mkdir()
     records(folder / "b.jsonl", bad, column="messages")
@@ -174,7 +174,18 @@ def test_a_bad_first_conversation_in_a_string_is_refused_if_others_are_good(tmp_
         file.write(f"{json.dumps({'messages': good})}\n" * 50)
     config = replace(chat(tmp_path, TEMPLATE), training=TrainingConfig(dataset=str(folder), dataset_column="messages"))
 
-    assert_refused(config, 'b.jsonl, line 1: the "content" of message 1 has a part that is not text')
+    assert find_training_sources(config)[0].is_chat
+    for notes in (check_inputs(config), input_notes(config), [findings(config)]):
+        assert 'b.jsonl, record 1 is trained on as plain text: the "content" of message 1 has a part' in "".join(notes)
+
+
+def test_a_python_list_in_csv_is_refused_with_advice_to_write_json(tmp_path: Path) -> None:
+    (file := tmp_path / "b.csv").write_text("id,messages\n1,\"[{'role': 'user', 'content': 'a'}]\"\n")
+    training = TrainingConfig(dataset=str(file))
+
+    with pytest.raises(EnvironmentProblem, match=r'no valid conversation in "messages": .* not JSON .*json\.dumps'):
+        check_inputs(replace(chat(tmp_path, TEMPLATE), training=training))
+    assert "is trained on as plain text" in "".join(check_inputs(RunConfig(training=training)))
 
 
 def test_messages_on_the_hub_are_text_without_a_chat_template() -> None:

@@ -18,7 +18,7 @@ from elastic_train.config import EnvironmentProblem
 from elastic_train.data.files.conversations import conversation_text
 from elastic_train.data.host_cache.conversion_worker import ConversionPart, convert
 from elastic_train.data.selection import Selection
-from elastic_train.data.sources import check_dataset, find_source
+from elastic_train.data.sources import find_source
 from tests.support.mutations import fuzz, values
 
 CALL = {"type": "function", "function": {"name": "look", "arguments": {"zone": "b", "area": 1}}}
@@ -101,18 +101,12 @@ def test_the_first_record_decides_the_column_and_whether_it_holds_conversations(
 
 
 @pytest.mark.parametrize(
-    ("name", "record"), list(zip(FORMATS, ["line 2", "record 2", "line 3", "record 2", "record 2"], strict=True))
+    ("name", "record"),
+    [("a.jsonl", "line 2"), ("a.json", "record 2"), ("a.parquet", "record 2"), ("a.arrow", "record 2")],
 )
 def test_a_fault_names_file_and_record(tmp_path: Path, name: str, record: str) -> None:
     with pytest.raises(EnvironmentProblem, match=f'{name}, {record}: message 2 has no "role"'):
         converted(write(tmp_path / name, [PLAIN, [PLAIN[0], {"content": "b"}]]))
-
-
-def test_a_python_list_in_csv_is_refused_with_advice_to_write_json(tmp_path: Path) -> None:
-    (tmp_path / "a.csv").write_text("id,messages\n1,\"[{'role': 'user', 'content': 'a'}]\"\n")
-
-    with pytest.raises(EnvironmentProblem, match=r"line 2: .* not JSON .*json\.dumps"):
-        check_dataset(str(tmp_path), "")
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 import json
 import random
+import re
 from collections import Counter
 from dataclasses import replace
 from itertools import count, islice, pairwise, product
@@ -15,7 +16,6 @@ from hypothesis import strategies as st
 
 from elastic_train.config import DataLoaderConfig, EnvironmentProblem
 from elastic_train.data import read_monitor
-from elastic_train.data.files.conversations import is_plain_text
 from elastic_train.data.host_cache.stored_texts import StoredTexts, write_offsets
 from elastic_train.data.host_cache.token_counts import count_text
 from elastic_train.data.loader import held_out_loader
@@ -306,27 +306,29 @@ MALFORMED = [
 ]
 
 
-@pytest.mark.parametrize("text", ["7 8 9", *MALFORMED])
-def test_a_streamed_string_that_is_no_conversation_is_read_as_any_text_with_a_note(
-    tmp_path, tokenizer, monkeypatch, text
-):
+@pytest.mark.parametrize("is_streamed", [False, True])
+def test_a_string_that_is_no_conversation_trains_as_plain_text_with_a_note(tmp_path, monkeypatch, caplog, is_streamed):
     notes = set()
     monkeypatch.setattr(read_monitor.current(), "note", notes.add)
-    (tmp_path / "data").mkdir()
-    (tmp_path / "data" / "a.jsonl").write_text("".join(f"{json.dumps({'messages': row})}\n" for row in (text, None)))
-    config = config_of(tokenizer)
-    stream = Source(kind="hub", name=str(tmp_path / "data"), selection=Selection(column="messages"), seed=0, shards=1)
+    tokenizer = word_tokenizer(tmp_path / "tokenizer", 20)
+    (tokenizer / "chat_template.jinja").write_text("{% for m in messages %}{{ m.content }} w9 {% endfor %}")
+    messages = [{"role": "user", "content": "w1 w2"}, {"role": "assistant", "content": "w3"}]
+    rows = [json.dumps(messages), "w4 w5 w6", '[{"role": w7 w8', None]
+    file = write_records(tmp_path / "data" / "a.jsonl", rows, column="messages")
+    config = config_of(tokenizer, dataset=str(file), dataset_column="messages")
+    data = pin_data(config)
+    if is_streamed:
+        stream = replace(data.training[0], kind="hub", name=str(file.parent), files=(), shards=1)
+        data = replace(data, training=(stream,))
 
-    def inputs(is_chat):
-        source = replace(stream, is_chat=is_chat, chat_template="{{ messages }}" * is_chat, begins_as_prompts=True)
-        (loader,) = loaders_of(config, replace(pin_data(config), training=(source,)))
-        return inputs_of(take(loader, 2))
+    (loader,) = loaders_of(config, data)
 
-    as_text = inputs(is_chat=False)
-    assert not notes
-    assert inputs(is_chat=True) == as_text
+    learned = {label for _, labels in take(loader, 2) for label in labels.flatten().tolist()}
+    # Neither the question counts, nor the first word of a text, which nothing precedes.
+    assert learned & {*range(1, 10)} == {3, 9, 5, 6, 7, 8}
     (note,) = notes
-    assert note.startswith(f'{stream.name} has strings in "messages" that are no conversations')
+    assert note.startswith("the data has strings that are no valid conversations")
+    assert re.search(r"record [23] is read as plain text: the conversation is a text, but not JSON", caplog.text)
 
 
 def test_a_conversation_among_malformed_strings_stays_one(tmp_path):
@@ -337,7 +339,6 @@ def test_a_conversation_among_malformed_strings_stays_one(tmp_path):
     texts = [document.text for document in open_documents(stream, 1).shard(0).documents(ShardPosition())]
 
     assert texts == [*MALFORMED, '[{"role":"assistant","content":"7"}]']
-    assert list(map(is_plain_text, texts)) == [True] * len(MALFORMED) + [False]
 
 
 def test_a_malformed_list_of_messages_in_a_stream_is_an_error(tmp_path):

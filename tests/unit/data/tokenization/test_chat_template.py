@@ -141,11 +141,7 @@ def test_half_a_surrogate_pair_is_replaced(folder: Path) -> None:
     ("source", "stored", "cause"),
     [
         ("", json.dumps(chat("a")), "needs a chat template"),
-        (CHATML, "[{", "not JSON"),
-        (CHATML, '{"role": "user"}', "no list of messages"),
-        (CHATML, "[]", "no messages"),
-        (CHATML, '[{"role": "user"}, {"from": "gpt"}]', 'message 2 of the conversation has no "role"'),
-        (CHATML, '[{"role": "user", "content": 5}]', "fails on the conversation: unsupported operand"),
+        ("{{ messages[0].content + 5 }}", json.dumps(chat("a")), "fails on the conversation: can only concatenate"),
         ("{{ raise_exception('Roles must alternate') }}", json.dumps(chat("a")), "Roles must alternate"),
         ("{{ messages.pop() }}", json.dumps(chat("a")), "unsafe"),
         ("{{ dict.pop(messages[0], 'role') }}", json.dumps(chat("a")), "no attribute 'pop'"),
