@@ -54,6 +54,7 @@ _MAX_CALLS = 16
 _REASON_S = 3.0
 """Timeout for querying why a host was lost. The loss itself is already known."""
 _OUTPUT_S = 30.0
+"""Timeout for reading the output of a job whose hosts did not call. The next job waits for that."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -284,7 +285,7 @@ class BatchScheduler(Scheduler):
         listening = [asyncio.ensure_future(worker.link.wait_for_port()) for worker in workers]
         try:
             await asyncio.wait(listening, timeout=self._settings.start_timeout_s)
-            self._refuse_other_code({worker.host: worker.link.other_version for worker in workers})
+            self._refuse_other_code(job, {worker.host: worker.link.other_version for worker in workers})
             for worker, port in zip(workers, listening, strict=True):
                 if not port.done() or port.result() is None:
                     self._failed_hosts.record([worker.host], loop_time())
@@ -308,11 +309,11 @@ class BatchScheduler(Scheduler):
         self._allocated_jobs.add(job)
         return BatchAllocation(name=name, hosts=hosts, job=job)
 
-    def _refuse_other_code(self, versions: Mapping[str, str]) -> None:
+    def _refuse_other_code(self, job: BatchJob, versions: Mapping[str, str]) -> None:
         """Raise ``OtherCode`` for those of a job's hosts that have shown another version. The next jobs avoid them."""
         if names := [host for host, version in versions.items() if version]:
             first, *others = names
-            self._failed_hosts.record(names, loop_time())
+            self._failed_hosts.record([name for name in names if name != job.request.name], loop_time())
             also = f" (nor can {', '.join(others)})" if others else ""
             raise OtherCode(f"{first} cannot be used{also}: it {describe_other_code(versions[first])}")
 
@@ -321,7 +322,7 @@ class BatchScheduler(Scheduler):
         reading = self._run_in_thread(partial(self._queue.read_outputs, job.request, hosts))
         with contextlib.suppress(QueueUnreachable, TimeoutError):
             outputs = await asyncio.wait_for(reading, _OUTPUT_S)
-            self._refuse_other_code({host: version_in(output) for host, output in outputs.items()})
+            self._refuse_other_code(job, {host: version_in(output) for host, output in outputs.items()})
 
     async def _wait_for_workers(self, name: str, job: BatchJob, expected: JobWorkers) -> list[ConnectedWorker]:
         """Wait for the hosts, however long the job is pending.
@@ -339,7 +340,7 @@ class BatchScheduler(Scheduler):
                 if complete.done():
                     return complete.result()
                 # A refused worker exits, which may end its job before the other hosts have called.
-                self._refuse_other_code({worker.host: worker.link.other_version for worker in expected.workers})
+                self._refuse_other_code(job, {worker.host: worker.link.other_version for worker in expected.workers})
                 if status is None:
                     continue
                 match status.phase:

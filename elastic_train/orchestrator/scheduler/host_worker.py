@@ -74,8 +74,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--tls", action="store_true", help="get a certificate from the controller, and require TLS")
     parser.add_argument("--site_tls", nargs=3, type=Path, help="the site's own certificate, key and authority")
     # A later release may pass more flags. The comparison of the code then tells its controller why this host refuses.
-    options, _ = parser.parse_known_args(arguments)
+    options, unknown = parser.parse_known_args(arguments)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname).1s %(name)s: %(message)s")
+    if unknown:
+        logger.warning("ignoring unknown arguments: %s", " ".join(unknown))
     if options.folder and os.path.isdir(options.folder):
         os.chdir(options.folder)
     configure()

@@ -92,7 +92,7 @@ class BatchQueue(ABC):
         """
 
     def read_outputs(self, request: JobRequest, hosts: Sequence[str]) -> Mapping[str, str]:
-        """Return the end of what a job has printed on its ``hosts``, by host. Raises as ``look`` does."""
+        """Return the end of a job's output by host, or by its name if they cannot be told apart. Raises as ``look``."""
         return {}
 
     @abstractmethod

@@ -34,6 +34,7 @@ _PROGRAM = Path(sdk.__file__)
 # Not run as a script: its folder would come first on the path, and this file would shadow the stdlib's queue.
 _RUN = "import runpy, sys; runpy.run_path(sys.argv[1], run_name='__main__')"
 _TIMEOUT_S = 120.0
+_OUTPUT_TIMEOUT_S = 30.0
 _CHECK_TIMEOUT_S = 300.0
 """The first call starts SkyPilot's own API server, if none is set up."""
 _HIDDEN = "(secret)"
@@ -97,7 +98,8 @@ class SkypilotQueue(BatchQueue):
 
     def read_outputs(self, request: JobRequest, hosts: Sequence[str]) -> Mapping[str, str]:
         # Its machines have one image and one setup, so the cluster's name stands for them all.
-        return {request.name: _text(self._ask("read_output", cluster=request.name), "output")}
+        answer = self._ask("read_output", cluster=request.name, timeout_s=_OUTPUT_TIMEOUT_S)
+        return {request.name: _text(answer, "output")}
 
     def cancel(self, job: str) -> None:
         self._ask("cancel", cluster=job, request=self._launches.get(job, ""))

@@ -74,10 +74,10 @@ class SlurmQueue(BatchQueue):
         return JobLook(phase=status.phase, reason=status.reason, hosts=commands.expand_hostlist(status.nodes))
 
     def read_outputs(self, request: JobRequest, hosts: Sequence[str]) -> Mapping[str, str]:
+        output = read_tail(self._logs / f"{request.name}.log", _OUTPUT_BYTES * request.hosts)
         if len(hosts) != request.hosts:
             # A completing job lists only the nodes that are still busy, so their indices are unknown.
-            return {}
-        output = read_tail(self._logs / f"{request.name}.log", _OUTPUT_BYTES * len(hosts))
+            return {request.name: output}
         if len(hosts) == 1:
             return {hosts[0]: output}
         # srun begins each line with the host's index.

@@ -354,6 +354,20 @@ def test_a_host_that_exits_on_the_flag_for_tls_is_refused_by_name(phase: JobPhas
     assert "node1" in queue.requests[1].avoid
 
 
+def test_a_job_is_refused_by_its_own_name_if_the_host_is_unknown_and_no_host_of_that_name_is_avoided() -> None:
+    class Printing(Scripted):
+        def read_outputs(self, request: JobRequest, hosts: Sequence[str]) -> Mapping[str, str]:
+            return {request.name: WITHOUT_TLS}
+
+    async def scenario() -> list[tuple[str, ...]]:
+        async with scheduler_of(queue := Printing(ENDED), [], replicas=1) as scheduler:
+            with pytest.raises(EnvironmentProblem, match=r"replica-0-\w+-2 cannot be used: it has elastic_train 0\.1"):
+                await asyncio.wait_for(scheduler.allocate("replica_0"), TIMEOUT_S)
+        return [request.avoid for request in queue.requests]
+
+    assert asyncio.run(scenario()) == [(), ()]
+
+
 def test_a_job_whose_output_cannot_be_read_fails_with_its_own_reason() -> None:
     class Unreadable(Scripted):
         def read_outputs(self, request: JobRequest, hosts: Sequence[str]) -> Mapping[str, str]:

@@ -112,6 +112,7 @@ def test_the_host_worker_tells_its_version_although_a_later_release_passes_new_f
     )
 
     assert (done.returncode, done.stdout.split()[-1]) == (1, full_version())
+    assert "ignoring unknown arguments: --new 1" in done.stderr
 
 
 def test_the_host_worker_reports_deaths_unless_monarchs_worker_has_died(tmp_path: Path) -> None:

@@ -197,7 +197,7 @@ def test_each_node_gets_its_own_lines_of_the_output(tmp_path) -> None:
     (tmp_path / "job.log").write_text("setup\n 0: a\n10: b\n 0: 1: c\nsrun: error\n")
 
     assert queue.read_outputs(request, nodes) == dict.fromkeys(nodes, "") | {"n0": "a\n1: c\n", "n10": "b\n"}
-    assert queue.read_outputs(request, nodes[1:]) == {}
+    assert queue.read_outputs(request, nodes[1:]) == {"job": (tmp_path / "job.log").read_text()}
     assert "setup" in queue.read_outputs(replace(request, hosts=1), ["n5"])["n5"]
 
 
