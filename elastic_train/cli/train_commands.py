@@ -303,8 +303,7 @@ def _view(config: RunConfig, *, verbose: bool) -> LiveView:
 def _show_plan(loaded: Loaded, run_dir: Path | None, resume: Location | None) -> int:
     from elastic_train.orchestrator.store_runs import credentials_note
     from elastic_train.tools.planning.job_requests import requests_of
-    from elastic_train.tools.planning.memory import machine_notes, suits_this_cpu, torch_notes
-    from elastic_train.tools.planning.plan import plan_lines
+    from elastic_train.tools.planning.plan import machine_notes, plan_lines, suits_this_cpu, torch_notes
 
     config, data_notes = _rehearse_start(loaded.config, run_dir, resume)
     notes = [*loaded.notes, *data_notes, *machine_notes(config), *torch_notes(config)]

@@ -17,7 +17,7 @@ from elastic_train.machine_limits import HostMemory, cgroups, tightest_memory, u
 from elastic_train.tools.doctor.diagnosis import checks_of
 from elastic_train.tools.doctor.hardware import judge_host
 from elastic_train.tools.doctor.probe import Probe
-from elastic_train.tools.planning.memory import machine_notes
+from elastic_train.tools.planning.plan import machine_notes
 from elastic_train.tools.sweep.grid import make_grid
 from elastic_train.tools.sweep.sweep_command import _environments
 from tests.support.paths import CONFIGS

@@ -10,8 +10,6 @@ their shares. So it is left out where transformers has no place for it.
 
 from __future__ import annotations
 
-from elastic_train.run_state.lineage import stored_settings
-
 from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
 import os
@@ -62,6 +60,7 @@ from elastic_train.replica.weights.translation import BALANCE, Translation
 from elastic_train.replica.wrapped import from_transformers
 from elastic_train.replica.wrapped.model import PREFIX
 from elastic_train.replica.wrapped.modules import empty_module
+from elastic_train.run_state.lineage import stored_settings
 from elastic_train.storage.store_path import Location, StorePath, location
 
 Tensors = Mapping[str, torch.Tensor]

@@ -1,8 +1,8 @@
 """The dry run: compute a config's hosts, ranks, memory and traffic without starting anything.
 
-- ``plan``: builds and formats the plan
+- ``plan``: builds and formats the plan; whether a run fits this machine or container
 - ``input_notes``: checks data and tokenizer, and describes what is read
-- ``memory``: parameter counts and memory of a rank, and whether a run fits this machine or container
+- ``memory``: parameter counts and memory of a rank
 - ``traffic``: the time that a step computes; bytes and work of syncs and state transfers
 - ``averaging``: the time of a step with DiLoCo and with averaged gradients, and the choice
 - ``phases``: a config with only one of the two

@@ -1,4 +1,4 @@
-"""Count the parameters of a rank, estimate its accelerator and host memory, and compare that with this machine's.
+"""Count the parameters of a rank, and estimate its accelerator and host memory.
 
 Sharding follows torchtitan's order: pipeline stages, tensor parallelism by rows or columns, then FSDP. FSDP splits rows
 over the data and context parallel ranks, and pads the last shards. Expert parallelism deals out whole experts, in place
@@ -11,14 +11,12 @@ never to materialize its matrix. See docs/tuning.md for the outer sync's memory.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from importlib.metadata import version
 from typing import NamedTuple
 
 from elastic_train.config import RunConfig
-from elastic_train.config.accelerator_limits import asks_for_accelerators
 from elastic_train.config.derived import (
     DTYPE_BYTES,
     FIRST_PIECE_SHARE,
@@ -35,9 +33,6 @@ from elastic_train.config.model.flavors import Shape
 from elastic_train.config.model.parameter_count import ModelPart, Weight, units_of
 from elastic_train.config.model.schema import shape_of
 from elastic_train.config.parallelism import expert_ranks, kept_microbatches, modules_of_ranks
-from elastic_train.machine_limits import usable_memory
-from elastic_train.observe import messages
-from elastic_train.orchestrator import visible_devices
 from elastic_train.tools.planning.phases import phases_of
 
 _LOSS_BYTES = 14
@@ -411,34 +406,3 @@ def needed_on_host(config: RunConfig, *, accelerated: bool) -> int:
     memory = memory_of(config, accelerated=accelerated)
     of_each = memory.on_host - memory.checkpoint_copy + (0 if accelerated else memory.on_device)
     return ranks_on_host(config) * (config.replicas_per_host * of_each + memory.checkpoint_copy + memory.spare)
-
-
-def torch_notes(config: RunConfig) -> Iterator[str]:
-    """Yield what follows from this environment's torch. A plan is often made where no run will start."""
-    if config.diloco.backend == "nccl" and not has_library_processes(config):
-        yield (
-            "the memory is estimated for CUDA, as this environment's torch is not built for ROCm; "
-            "RCCL's processes take several GB more for each rank, also on its host"
-        )
-
-
-def suits_this_cpu(config: RunConfig) -> bool:
-    """Return whether the run is for this machine's processors. One that is too large for them is planned elsewhere."""
-    is_here = config.scheduler.kind == "local" and not asks_for_accelerators(config)
-    return is_here and not visible_devices.find(os.environ).ids and not machine_notes(config)
-
-
-def machine_notes(config: RunConfig) -> list[str]:
-    """Return a note if the ranks would not fit."""
-    if not config.scheduler.is_on_this_machine:
-        return []
-    needed, host_memory = (
-        needed_on_host(config, accelerated=bool(visible_devices.find(os.environ).ids)),
-        usable_memory(),
-    )
-    if needed <= host_memory.total:
-        return []
-    return [
-        f"the ranks need about {messages.size(needed)} of memory, "
-        f"and {host_memory.owner} has {messages.size(host_memory.total)}"
-    ]

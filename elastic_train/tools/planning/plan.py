@@ -1,7 +1,8 @@
-"""Compute the plan of a run from its config, and format it as text."""
+"""Compute the plan of a run from its config, format it as text, and say whether it suits this machine."""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -12,10 +13,21 @@ from elastic_train.config.derived import tokens_of_step, whole_checkpoint_bytes
 from elastic_train.config.model.parameter_count import active, total
 from elastic_train.config.model.schema import model_title, shape_of
 from elastic_train.diloco.schedule import OuterSchedule
+from elastic_train.machine_limits import usable_memory
 from elastic_train.observe import messages
+from elastic_train.orchestrator import visible_devices
 from elastic_train.storage.store_path import is_url
 from elastic_train.tools.planning.averaging import choice_lines, diloco_cost, gradient_cost, passes_of
-from elastic_train.tools.planning.memory import Item, Share, memory_of, pieces_of, ranks_on_host, share_of
+from elastic_train.tools.planning.memory import (
+    Item,
+    Share,
+    has_library_processes,
+    memory_of,
+    needed_on_host,
+    pieces_of,
+    ranks_on_host,
+    share_of,
+)
 from elastic_train.tools.planning.phases import phases_of
 from elastic_train.tools.planning.traffic import (
     ACCELERATOR_TFLOPS,
@@ -214,3 +226,34 @@ def _by_cores(time_s: Callable[[int], float]) -> str:
 
 def _count(number: int, noun: str) -> str:
     return f"{number} {noun}" if number == 1 else f"{number:,} {noun}s"
+
+
+def torch_notes(config: RunConfig) -> Iterator[str]:
+    """Yield what follows from this environment's torch. A plan is often made where no run will start."""
+    if config.diloco.backend == "nccl" and not has_library_processes(config):
+        yield (
+            "the memory is estimated for CUDA, as this environment's torch is not built for ROCm; "
+            "RCCL's processes take several GB more for each rank, also on its host"
+        )
+
+
+def suits_this_cpu(config: RunConfig) -> bool:
+    """Return whether the run is for this machine's processors. One that is too large for them is planned elsewhere."""
+    is_here = config.scheduler.kind == "local" and not asks_for_accelerators(config)
+    return is_here and not visible_devices.find(os.environ).ids and not machine_notes(config)
+
+
+def machine_notes(config: RunConfig) -> list[str]:
+    """Return a note if the ranks would not fit."""
+    if not config.scheduler.is_on_this_machine:
+        return []
+    needed, host_memory = (
+        needed_on_host(config, accelerated=bool(visible_devices.find(os.environ).ids)),
+        usable_memory(),
+    )
+    if needed <= host_memory.total:
+        return []
+    return [
+        f"the ranks need about {messages.size(needed)} of memory, "
+        f"and {host_memory.owner} has {messages.size(host_memory.total)}"
+    ]

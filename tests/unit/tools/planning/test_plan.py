@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from elastic_train.config import DilocoConfig, RunConfig, load_config
-from elastic_train.tools.planning.memory import memory_of, torch_notes
-from elastic_train.tools.planning.plan import plan_lines
+from elastic_train.tools.planning.memory import memory_of
+from elastic_train.tools.planning.plan import plan_lines, torch_notes
 from elastic_train.tools.planning.traffic import Rates, accelerated_sync_seconds, sync_seconds, traffic_of
 from tests.support.paths import CONFIGS
 
