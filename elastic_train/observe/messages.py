@@ -39,7 +39,7 @@ _CAUSES: Mapping[str, str] = {
     "outlier": "its update is far larger than usual",
     "split": "the run had split into two models",
     "data_error": "the data cannot be read",
-    "config_error": "the configuration is wrong",
+    "config_error": "the configuration or the installation is wrong",
 }
 
 _NAMED = 8
