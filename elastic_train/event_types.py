@@ -540,7 +540,7 @@ CAUSE_TYPES: Mapping[str, CauseType] = MappingProxyType(
             "[skipped](recovery.md#records-that-kill).",
         ),
         "config_error": CauseType(
-            "the config cannot work on that machine",
+            "the config cannot work on that machine, or the hosts have other code",
             "ends, and the run with it",
             "Do what the message says.",
         ),

@@ -310,7 +310,7 @@ def _check_conversations(source: Source, hf_assets_path: str, seq_len: int) -> l
     for path in spread_files(source, _TRIAL_FILES):
         for number, stored in islice(read_conversations(path, source.kind, source.selection), _TRIAL_RECORDS):
             if fault := fault_of(stored):
-                faults.append(f"{path}, record {number} is trained on as plain text: {fault}")
+                faults.append(f"{path}, record {number}: {fault}")
                 continue
             try:
                 ids, loss_mask = encoder.conversation(stored)
@@ -330,7 +330,8 @@ def _check_conversations(source: Source, hf_assets_path: str, seq_len: int) -> l
         raise EnvironmentProblem(
             f"only the assistant's tokens count in the loss, and the first conversations have none: {remedy}"
         )
-    notes = faults[:1]
+    share = f"{len(faults)} of {len(faults) + len(lengths)} sampled records"
+    notes = [f"{share} are not valid conversations, and are trained on as plain text; {fault}" for fault in faults[:1]]
     if unknown := sorted(roles - ROLES):
         notes.append(f'only messages of the role "assistant" count in the loss, and not those of {listed(unknown)}')
     if not (longer := sum(length > seq_len for length in lengths)):

@@ -152,7 +152,10 @@ def source_of(config: RunConfig, section: str) -> Source:
             return replace(source, is_chat=False)
         # This column was not named, but chosen for its conversations.
         if column.fault:
-            raise EnvironmentProblem(f'{source.subject} has no valid conversation in "{CHAT_COLUMN}": {column.fault}')
+            raise EnvironmentProblem(
+                f'{source.subject} begins with no valid conversation in "{CHAT_COLUMN}". In its first record, '
+                f'{column.fault}; or set {source.selection.key}_column = "{CHAT_COLUMN}" to train on plain text'
+            )
     return source
 
 

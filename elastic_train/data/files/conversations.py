@@ -140,7 +140,7 @@ def _type_of(value: Any) -> str:
 
 
 def peek_column(paths: Sequence[Location], kind: str, selection: Selection) -> Column:
-    """Return what the selected column holds. Its first value decides the form."""
+    """Return what the selected column holds, by its first records."""
     cells = (cell for path in paths for cell in islice(_cells(path, kind, selection), _PEEKED_RECORDS))
     values = (value for _, _, value in cells if value not in _NOTHING)
     try:
@@ -148,9 +148,12 @@ def peek_column(paths: Sequence[Location], kind: str, selection: Selection) -> C
         if isinstance(first, list) and (selection.column == CHAT_COLUMN or any(isinstance(one, dict) for one in first)):
             return Column("lists")
         # A string in the column "text" is a text, whatever it quotes.
-        if not isinstance(first, str) or selection.column == TEXT_COLUMN or not _BEGINS.match(first):
+        if not isinstance(first, str) or selection.column == TEXT_COLUMN:
             return Column("text")
         # One bad record must not turn the conversations after it into text, on which the loss has no mask.
+        if not _BEGINS.match(first):
+            # Most such columns have prose, so open no further file for them.
+            return Column("text" if all(map(fault_of, islice(values, _PEEKED_RECORDS - 1))) else "strings")
         fault = fault_of(first)
         return Column("strings", fault if fault and all(map(fault_of, values)) else "")
     except (EnvironmentProblem, OSError):

@@ -78,7 +78,14 @@ def open_source(
     if source.kind == "tokens":
         return _open_tokens(source, _encoder(source, tokenizer), seq_len=seq_len, infinite=infinite, held_out=held_out)
     encoder = _encoder(source, tokenizer) if source.begins_as_prompts or source.is_chat else tokenizer
-    stream = partial(ShardStream, tokenizer=encoder, seq_len=seq_len, is_chat=source.is_chat, infinite=infinite)
+    stream = partial(
+        ShardStream,
+        tokenizer=encoder,
+        seq_len=seq_len,
+        is_chat=source.is_chat,
+        is_streamed=source.is_streamed,
+        infinite=infinite,
+    )
     if held_out or source.is_streamed or source.seed is None:
         documents = (
             open_held_out(source, source.shards)

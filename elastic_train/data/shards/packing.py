@@ -36,6 +36,8 @@ from elastic_train.data.tokenization.encoder import Encoder
 
 logger = logging.getLogger(__name__)
 
+_logged_faults: set[str] = set()
+
 # Stored positions count pieces, so changing this size moves them within long documents.
 PIECE_CHARS = 65_536
 
@@ -160,6 +162,7 @@ class ShardStream:
         *,
         seq_len: int,
         is_chat: bool = False,
+        is_streamed: bool = False,
         infinite: bool = True,
         start: ShardPosition = ShardPosition(),  # noqa: B008 - frozen
         piece_chars: int = PIECE_CHARS,
@@ -169,7 +172,7 @@ class ShardStream:
         self._tokenizer = tokenizer
         self._pieces = PieceTokenizer(tokenizer, piece_chars)
         self._is_chat = is_chat
-        self._has_met_plain_text = False
+        self._is_streamed = is_streamed
         self._seq_len = seq_len
         self._infinite = infinite
         self._position = start
@@ -246,7 +249,12 @@ class ShardStream:
         if document.text is None:
             return
         consumed, has_segment = offset, False
-        segments_of = self._segments_of_conversation if self._is_chat else self._segments_of_text
+        fault = fault_of(document.text) if self._is_chat else ""
+        if fault and document.text:
+            _report_plain_text(document.name, fault)
+        # Local conversations were counted in advance, and the texts among them as if they could not be divided either.
+        is_whole = self._is_chat and not (fault and self._is_streamed)
+        segments_of = self._segments_of_conversation if is_whole else self._segments_of_text
         for segment in segments_of(document, document.text, piece):
             if consumed and consumed >= segment.length:
                 consumed -= segment.length
@@ -276,14 +284,6 @@ class ShardStream:
             yield _Segment(previous.tokens, document.at, previous.number, None, opens)
 
     def _segments_of_conversation(self, document: Document, text: str, piece: int) -> Iterator[_Segment]:
-        if text and not self._has_met_plain_text and (fault := fault_of(text)):
-            self._has_met_plain_text = True
-            logger.warning("%s is read as plain text: %s", document.name, fault)
-            # Without the record's name, so that the run shows it once and not for every shard.
-            read_monitor.current().note(
-                "the data has strings that are no valid conversations: they are trained on as plain text, and all "
-                'their tokens count in the loss; search logs/ for "read as plain text" to see examples and their faults'
-            )
         try:
             ids, mask = self._tokenizer.conversation(text)
         except ValueError as error:
@@ -292,6 +292,18 @@ class ShardStream:
         for (number, tokens, loss_mask), after in zip_longest(parts, parts[1:]):
             if number >= piece:
                 yield _Segment(tokens, document.at, number, after and after.number, opens=True, loss_mask=loss_mask)
+
+
+def _report_plain_text(record: str, fault: str) -> None:
+    """Report a string that is no valid conversation. The log gets one example of each fault."""
+    if fault not in _logged_faults:
+        _logged_faults.add(fault)
+        logger.warning("%s is read as plain text: %s", record, fault)
+        # Without the record's name, so that the run shows it once and not for every rank.
+        read_monitor.current().note(
+            "the data has strings that are not valid conversations: they are trained on as plain text, and all their "
+            'tokens count in the loss; search logs/ for "read as plain text" to see examples and their faults'
+        )
 
 
 def empty_sample(seq_len: int) -> Sample:

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     import tokenizers
 
 _SURROGATE = re.compile("[\ud800-\udfff]")
+"""JSON's escapes can hold half of a surrogate pair, which the tokenizer refuses."""
 
 
 class Encoder:
@@ -78,12 +79,11 @@ class Encoder:
             ValueError: there is no template, or it fails on the conversation.
         """
         if fault_of(stored):
-            ids = self.encode(stored, add_bos=True, add_eos=True)
+            ids = self.encode(_SURROGATE.sub("\ufffd", stored), add_bos=True, add_eos=True)
             return ids, [True] * len(ids)
         if self._template is None:
             raise ValueError("a conversation needs a chat template, but the encoder has none")
         text, spans = self._template.render(messages_of(stored))
-        # JSON's escapes can hold half of a surrogate pair, which the tokenizer refuses.
         encoding = self._tokenizer.encode_batch([_SURROGATE.sub("\ufffd", text)], add_special_tokens=False)[0]
         return encoding.ids, _overlapping(encoding.offsets, spans)
 

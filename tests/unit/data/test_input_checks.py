@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -165,9 +166,17 @@ def test_strings_that_only_look_like_conversations_are_text(tmp_path: Path, text
     assert fault in note
 
 
-@pytest.mark.parametrize("good_file", ["b.jsonl", "c.jsonl"])
-def test_a_bad_first_conversation_in_a_string_is_a_note_if_others_are_good(tmp_path: Path, good_file: str) -> None:
-    bad, good = (json.dumps([{"role": "assistant", "content": content}]) for content in ([{"type": "image"}], "a"))
+@pytest.mark.parametrize(
+    ("bad", "fault", "good_file"),
+    [
+        ('[{"role": "user", "content": [{"type": "image"}]}]', 'the "content" of message 1 has a part', "b.jsonl"),
+        ('[{"role": "user", "content": "a \ud83d', "the conversation is a text, but not JSON", "c.jsonl"),
+        ("a b", "the conversation is a text, but not JSON", "b.jsonl"),
+    ],
+    ids=["image", "cut within a character", "prose"],
+)
+def test_a_bad_first_conversation_in_a_string_is_a_note_if_others_are_good(tmp_path, bad, fault, good_file) -> None:
+    good = json.dumps([{"role": "assistant", "content": "a"}])
     (folder := tmp_path / "data").mkdir()
     records(folder / "b.jsonl", bad, column="messages")
     with (folder / good_file).open("a") as file:
@@ -176,14 +185,14 @@ def test_a_bad_first_conversation_in_a_string_is_a_note_if_others_are_good(tmp_p
 
     assert find_training_sources(config)[0].is_chat
     for notes in (check_inputs(config), input_notes(config), [findings(config)]):
-        assert 'b.jsonl, record 1 is trained on as plain text: the "content" of message 1 has a part' in "".join(notes)
+        assert re.search(rf"1 of \d+ sampled records .* as plain text; .*b\.jsonl, record 1: {fault}", "".join(notes))
 
 
 def test_a_python_list_in_csv_is_refused_with_advice_to_write_json(tmp_path: Path) -> None:
     (file := tmp_path / "b.csv").write_text("id,messages\n1,\"[{'role': 'user', 'content': 'a'}]\"\n")
     training = TrainingConfig(dataset=str(file))
 
-    with pytest.raises(EnvironmentProblem, match=r'no valid conversation in "messages": .* not JSON .*json\.dumps'):
+    with pytest.raises(EnvironmentProblem, match=r'no valid conversation in "messages".* not JSON .*json\.dumps'):
         check_inputs(replace(chat(tmp_path, TEMPLATE), training=training))
     assert "is trained on as plain text" in "".join(check_inputs(RunConfig(training=training)))
 

@@ -22,6 +22,7 @@ from elastic_train.data.loader import held_out_loader
 from elastic_train.data.position import ShardPosition
 from elastic_train.data.run_data import pin_data
 from elastic_train.data.selection import Selection
+from elastic_train.data.shards import packing
 from elastic_train.data.shards.balanced import BalancedShards
 from elastic_train.data.shards.documents import Documents, _StreamedData
 from elastic_train.data.shards.opening import open_documents
@@ -310,6 +311,7 @@ MALFORMED = [
 def test_a_string_that_is_no_conversation_trains_as_plain_text_with_a_note(tmp_path, monkeypatch, caplog, is_streamed):
     notes = set()
     monkeypatch.setattr(read_monitor.current(), "note", notes.add)
+    monkeypatch.setattr(packing, "_logged_faults", set())
     tokenizer = word_tokenizer(tmp_path / "tokenizer", 20)
     (tokenizer / "chat_template.jinja").write_text("{% for m in messages %}{{ m.content }} w9 {% endfor %}")
     messages = [{"role": "user", "content": "w1 w2"}, {"role": "assistant", "content": "w3"}]
@@ -327,8 +329,22 @@ def test_a_string_that_is_no_conversation_trains_as_plain_text_with_a_note(tmp_p
     # Neither the question counts, nor the first word of a text, which nothing precedes.
     assert learned & {*range(1, 10)} == {3, 9, 5, 6, 7, 8}
     (note,) = notes
-    assert note.startswith("the data has strings that are no valid conversations")
+    assert note.startswith("the data has strings that are not valid conversations")
     assert re.search(r"record [23] is read as plain text: the conversation is a text, but not JSON", caplog.text)
+    assert caplog.text.count("is read as plain text") <= 2
+
+
+def test_prose_in_a_streamed_column_of_messages_is_packed_as_any_text(tmp_path, tokenizer):
+    file = write_records(tmp_path / "data" / "a.jsonl", ["w7 w8 w9 " * 7, "w5 w6 " * 9, None], column="messages")
+    config = config_of(tokenizer)
+    stream = Source(kind="hub", name=str(file.parent), selection=Selection(column="messages"), seed=0, shards=1)
+
+    def inputs(is_chat):
+        source = replace(stream, is_chat=is_chat, chat_template="{{ messages }}" * is_chat, begins_as_prompts=True)
+        (loader,) = loaders_of(config, replace(pin_data(config), training=(source,)))
+        return inputs_of(take(loader, 3))
+
+    assert inputs(is_chat=True) == inputs(is_chat=False)
 
 
 def test_a_conversation_among_malformed_strings_stays_one(tmp_path):

@@ -53,6 +53,14 @@ def test_ids_and_masks_are_those_of_transformers(folder: Path, style: str) -> No
             assert any(mask) == (name != "no answer")
 
 
+@pytest.mark.parametrize("text", ["Zebras", "[{", "[]", '{"role": "user"}', '[{"role": "user", "content": 5}]'])
+def test_a_string_that_is_no_conversation_is_a_text_that_counts_whole(folder: Path, text: str) -> None:
+    judge = AutoTokenizer.from_pretrained(folder)
+    ids = [judge.bos_token_id, *judge(text, add_special_tokens=False).input_ids, judge.eos_token_id]
+
+    assert Encoder.load(folder, CHATML).conversation(text) == (ids, [True] * len(ids))
+
+
 PIECES = st.sampled_from([*SPECIAL, "assistant", "\n", " ", "a", "<think>", "</think>", "Zebras", "{{", "</s>"])
 ROLES = st.sampled_from(["system", "user", "assistant", "tool"])
 MESSAGES = st.fixed_dictionaries({"role": ROLES, "content": st.lists(PIECES, max_size=5).map("".join)})
