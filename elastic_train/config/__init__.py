@@ -28,7 +28,7 @@ This package does not import torch, so that config errors appear at once.
 - ``optimizer_checks``: checks of [optimizer] and [lr_scheduler]
 - ``validation_checks``: checks of [validation], and which data it evaluates
 - ``mixture``: the sources of the training data, their names and checks
-- ``fault_spec``: parses an injected fault, and draws random ones
+- ``fault_spec``: parses an injected fault
 - ``derived``: a config's digest, tokens per step and learning rate
 - ``reference``: generates configs/reference.toml
 

@@ -1,17 +1,11 @@
-"""The faults of `[faults]`: parses their text form, `replica.rank@step[/point]:kind`, and draws the random ones.
-
-A seed gives the same faults in a run and in its simulation.
-"""
+"""Parses the text form of an injected fault, `replica.rank@step[/point]:kind`."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
 from dataclasses import dataclass
 
-from elastic_train import runtime
 from elastic_train.config.errors import ConfigError, nearest
-from elastic_train.config.schema import FaultsConfig
 
 DEFAULT_POINT = "step"
 POINT_PLACES = {
@@ -82,15 +76,6 @@ class FaultSpec:
     def __str__(self) -> str:
         point = "" if self.point == DEFAULT_POINT else f"/{self.point}"
         return f"{self.replica}.{self.rank}@{self.step}{point}:{self.kind}"
-
-
-def random_faults(settings: FaultsConfig, *, replicas: int, ranks: int) -> Iterator[tuple[float, FaultSpec]]:
-    """Yield endless pairs: seconds since the previous fault, and a fault for the replica's next step."""
-    rng = runtime.Random(settings.seed)
-    while True:
-        after_s = settings.every_s * rng.uniform(0.5, 1.5)
-        replica, rank = rng.randrange(replicas), rng.randrange(ranks)
-        yield after_s, FaultSpec(replica=replica, rank=rank, step=0, kind=rng.choice(settings.kinds))
 
 
 def check_kind(kind: str) -> None:

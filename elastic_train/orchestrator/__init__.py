@@ -42,6 +42,7 @@ Output and requests:
 - ``wandb_sender``: the process that talks to that service
 - ``control_socket``: carries ``inject`` and ``drain`` to a live run
 - ``host_changes``: lists, adds, removes and empties the hosts of a live run
+- ``random_faults``: the random faults of ``[faults]``
 
 Machines and Monarch:
 

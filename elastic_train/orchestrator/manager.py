@@ -11,7 +11,7 @@ import logging
 from typing import Any
 
 from elastic_train.config import ConfigError, EnvironmentProblem
-from elastic_train.config.fault_spec import FaultSpec, random_faults
+from elastic_train.config.fault_spec import FaultSpec
 from elastic_train.futures import cancel_all, first_of
 from elastic_train.lifecycle import ReplicaState, Trigger
 from elastic_train.orchestrator.control_socket import ControlServer, Reply, Request
@@ -19,6 +19,7 @@ from elastic_train.orchestrator.drain import Drain
 from elastic_train.orchestrator.host_changes import HostChanges
 from elastic_train.orchestrator.last_state import log_unreported_checkpoint, write_last_state
 from elastic_train.orchestrator.lighthouse_supervisor import LighthouseSupervisor
+from elastic_train.orchestrator.random_faults import random_faults
 from elastic_train.orchestrator.restore import Restorer, accept_written_end
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from types import MappingProxyType
 
 from elastic_train.config import ConfigError, RecoveryConfig, RunConfig
-from elastic_train.config.fault_spec import random_faults
+from elastic_train.orchestrator.random_faults import random_faults
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -4,7 +4,7 @@ import math
 import pytest
 
 from elastic_train.config import ConfigError, FaultsConfig, OrchestratorConfig
-from elastic_train.config.fault_spec import random_faults
+from elastic_train.orchestrator.random_faults import random_faults
 from elastic_train.tools.simulation.failure_rates import (
     DEVICE,
     HOST,
