@@ -208,12 +208,17 @@ def test_memory_for_an_accelerator_is_locked(file: int) -> None:
 
 
 def test_descriptors_are_given_back(file: int) -> None:
-    before = set(os.listdir("/proc/self/fd"))
+    def descriptors() -> int:
+        # Only this file's: a garbage collection may close those of earlier tests at any time.
+        paths = [f"/proc/self/fd/{number}" for number in os.listdir("/proc/self/fd")]
+        return sum(os.path.exists(path) and os.path.samefile(path, f"/proc/self/fd/{file}") for path in paths)
+
     memory = memory_in(file)
     tensor = memory.allocate((4,), torch.float32)
+    assert descriptors() > 1
     del memory, tensor
 
-    assert set(os.listdir("/proc/self/fd")) == before
+    assert descriptors() == 1
 
 
 # -- what a later process finds ----------------------------------------------------------------------------------------

@@ -124,10 +124,11 @@ def test_a_process_that_is_gone_before_it_is_watched_has_no_status() -> None:
 def test_a_closed_watch_tells_nothing_and_closes_again() -> None:
     with stranger() as process:
         watch = ProcessWatch(process.id)
-        open_files = psutil.Process().num_fds()
+        descriptor = f"/proc/self/fd/{watch.descriptor}"
+        assert os.path.lexists(descriptor)
 
         watch.close()
         watch.close()
 
-        assert psutil.Process().num_fds() == open_files - 1
+        assert not os.path.lexists(descriptor)
         assert watch.status() is None
