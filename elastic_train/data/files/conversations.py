@@ -152,8 +152,9 @@ def peek_column(paths: Sequence[Location], kind: str, selection: Selection) -> C
             return Column("text")
         # One bad record must not turn the conversations after it into text, on which the loss has no mask.
         if not _BEGINS.match(first):
-            # Most such columns have prose, so open no further file for them.
-            return Column("text" if all(map(fault_of, islice(values, _PEEKED_RECORDS - 1))) else "strings")
+            # Most such columns have prose, so open no further file for them. Prose may quote a few conversations.
+            are_valid = [not fault_of(value) for value in (first, *islice(values, _PEEKED_RECORDS - 1))]
+            return Column("strings" if 2 * sum(are_valid) > len(are_valid) else "text")
         fault = fault_of(first)
         return Column("strings", fault if fault and all(map(fault_of, values)) else "")
     except (EnvironmentProblem, OSError):

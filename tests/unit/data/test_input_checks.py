@@ -188,6 +188,15 @@ def test_a_bad_first_conversation_in_a_string_is_a_note_if_others_are_good(tmp_p
         assert re.search(rf"1 of \d+ sampled records .* as plain text; .*b\.jsonl, record 1: {fault}", "".join(notes))
 
 
+def test_prose_with_a_stray_conversation_stays_text(tmp_path: Path) -> None:
+    prose, question = "a b " * 200, json.dumps([{"role": "user", "content": "a"}])
+    file = records(tmp_path / "b.jsonl", prose, question, prose, column="content")
+    config = replace(chat(tmp_path, TEMPLATE), training=TrainingConfig(dataset=str(file), dataset_column="content"))
+
+    assert not find_training_sources(config)[0].is_chat
+    assert "conversation" not in "".join(check_inputs(config)).replace(str(tmp_path), "")
+
+
 def test_a_python_list_in_csv_is_refused_with_advice_to_write_json(tmp_path: Path) -> None:
     (file := tmp_path / "b.csv").write_text("id,messages\n1,\"[{'role': 'user', 'content': 'a'}]\"\n")
     training = TrainingConfig(dataset=str(file))
