@@ -43,8 +43,8 @@ class Column(NamedTuple):
     """Of strings that only look like conversations: why the first is none. Empty if any of them is one."""
 
 
-def conversation_text(value: Any) -> str:
-    """Return the stored form of a conversation: a list of messages, or the JSON of one.
+def messages_of(value: Any) -> list[dict[str, Any]]:
+    """Return the messages of a conversation: a list of them, or the JSON of one.
 
     A message begins with ``role`` and ``content``, which is a text. Its other fields follow by name. Within them the
     order of keys stays, as chat templates print it. Fields that are null are dropped at any depth, because a table
@@ -59,26 +59,19 @@ def conversation_text(value: Any) -> str:
             raise ValueError(f"the conversation is not a list but {_type_of(messages)}: {_FORM}")
         if not messages:
             raise ValueError("the conversation has no messages: remove it")
-        stored = [_message(message, f"message {number}") for number, message in enumerate(messages, start=1)]
-        return json.dumps(stored, ensure_ascii=False, separators=(",", ":"))
+        return [_message(message, f"message {number}") for number, message in enumerate(messages, start=1)]
     except RecursionError as error:
         raise ValueError("the conversation is nested too deeply: remove it") from error
 
 
 def stored_form(value: Any) -> str:
-    """As ``conversation_text``, but a string that is no conversation stays as it is, and trains as plain text."""
+    """Return the JSON of ``messages_of``. A string that is no conversation stays as it is, and trains as plain text."""
     try:
-        return conversation_text(value)
+        return json.dumps(messages_of(value), ensure_ascii=False, separators=(",", ":"))
     except ValueError:
         if isinstance(value, str):
             return value
         raise
-
-
-def messages_of(stored: str) -> list[dict[str, Any]]:
-    """Return the messages in a result of ``conversation_text``."""
-    messages: list[dict[str, Any]] = json.loads(stored)
-    return messages
 
 
 def _parsed(text: str) -> Any:
@@ -165,7 +158,7 @@ def peek_column(paths: Sequence[Location], kind: str, selection: Selection) -> C
 def fault_of(value: Any) -> str:
     """Return why a value is no conversation; empty if it is one."""
     try:
-        conversation_text(value)
+        messages_of(value)
     except ValueError as error:
         return str(error)
     return ""

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.data.files.conversations import fault_of, messages_of
+from elastic_train.data.files.conversations import messages_of
 from elastic_train.data.tokenization.chat_template import ChatTemplate, Span
 from elastic_train.data.tokenization.tokenizer import completed_config, load_tokenizer, special_tokens, stored_template
 
@@ -78,12 +78,14 @@ class Encoder:
         Raises:
             ValueError: there is no template, or it fails on the conversation.
         """
-        if fault_of(stored):
+        try:
+            messages = messages_of(stored)
+        except ValueError:
             ids = self.encode(_SURROGATE.sub("\ufffd", stored), add_bos=True, add_eos=True)
             return ids, [True] * len(ids)
         if self._template is None:
             raise ValueError("a conversation needs a chat template, but the encoder has none")
-        text, spans = self._template.render(messages_of(stored))
+        text, spans = self._template.render(messages)
         encoding = self._tokenizer.encode_batch([_SURROGATE.sub("\ufffd", text)], add_special_tokens=False)[0]
         return encoding.ids, _overlapping(encoding.offsets, spans)
 

@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.data.files.conversations import conversation_text
+from elastic_train.data.files.conversations import messages_of, stored_form
 from elastic_train.data.host_cache.conversion_worker import ConversionPart, convert
 from elastic_train.data.selection import Selection
 from elastic_train.data.sources import find_source
@@ -122,11 +122,11 @@ def test_a_fault_names_file_and_record(tmp_path: Path, name: str, record: str) -
     ids=["ShareGPT", "parts", "roles as typed", "messages as JSON", "maps", "bytes"],
 )
 def test_other_spellings_of_messages_give_the_same_stored_form(value: Any) -> None:
-    assert conversation_text(value) == STORED[0]
+    assert stored_form(value) == STORED[0]
 
 
 def test_a_date_of_a_table_becomes_text() -> None:
-    assert '"sent":"2024-01-02"' in conversation_text([{**PLAIN[0], "sent": datetime.date(2024, 1, 2)}])
+    assert '"sent":"2024-01-02"' in stored_form([{**PLAIN[0], "sent": datetime.date(2024, 1, 2)}])
 
 
 @pytest.mark.parametrize(
@@ -145,7 +145,7 @@ def test_a_date_of_a_table_becomes_text() -> None:
 )
 def test_a_malformed_conversation_is_refused_with_the_cause(value: Any, cause: str) -> None:
     with pytest.raises(ValueError, match=cause):
-        conversation_text(value)
+        messages_of(value)
 
 
 FIELDS = st.dictionaries(st.sampled_from(["role", "content", "from", "value", "tool_calls"]), values | st.just("a"))
@@ -154,15 +154,14 @@ FIELDS = st.dictionaries(st.sampled_from(["role", "content", "from", "value", "t
 @fuzz(200)
 @given(value=values | st.lists(FIELDS | st.sampled_from(PLAIN + TOOLS), max_size=3))
 def test_fuzz_any_value_gives_a_stable_text_or_a_cause(value: Any) -> None:
-    stored = ""
+    messages = []
     with contextlib.suppress(ValueError):
-        stored = conversation_text(value)
+        messages = messages_of(value)
 
-    if stored:
-        assert conversation_text(stored) == stored
-        assert all(
-            isinstance(message["role"], str) and isinstance(message["content"], str) for message in json.loads(stored)
-        )
+    if messages:
+        stored = stored_form(value)
+        assert stored_form(stored) == stored == json.dumps(messages, ensure_ascii=False, separators=(",", ":"))
+        assert all(isinstance(message["role"], str) and isinstance(message["content"], str) for message in messages)
 
 
 MESSAGES = st.fixed_dictionaries(
@@ -174,7 +173,7 @@ MESSAGES = st.fixed_dictionaries(
 @fuzz(50)
 @given(rows=st.lists(st.lists(MESSAGES, min_size=1, max_size=3), min_size=1, max_size=3))
 def test_fuzz_a_table_changes_no_conversation(rows: list[list[dict[str, Any]]]) -> None:
-    stored = [conversation_text(row) for row in table_of([{"row": row} for row in rows])["row"].to_pylist()]
+    stored = [stored_form(row) for row in table_of([{"row": row} for row in rows])["row"].to_pylist()]
 
-    assert stored == [conversation_text(row) for row in rows]
+    assert stored == [stored_form(row) for row in rows]
     assert [json.loads(text) for text in stored] == rows
