@@ -130,6 +130,20 @@ def test_conversations_that_cannot_be_trained_on_are_refused(tmp_path: Path) -> 
     assert_refused(chat(tmp_path, TEMPLATE, role="bot"), 'the role "assistant" (found: bot, user)')
 
 
+@pytest.mark.parametrize(
+    ("template", "role", "complaint"),
+    [("{{ raise_exception('no') }}", "assistant", "fails on the conversation"), (TEMPLATE, "bot", "have none")],
+)
+def test_strings_get_the_checks_of_conversations_unless_they_are_read_as_text(tmp_path, template, role, complaint):
+    def config_of(column, template):
+        file = records(tmp_path / "b.jsonl", json.dumps([{"role": role, "content": "a " * 200}]), column=column)
+        return replace(chat(tmp_path, template), training=TrainingConfig(dataset=str(file), dataset_column=column))
+
+    assert_refused(config_of("chat", template), complaint)
+    assert not any("conversation" in note for note in check_inputs(config_of("text", template)))
+    assert "is trained on as plain text" in "".join(check_inputs(config_of("chat", "")))
+
+
 def test_long_conversations_are_a_note(tmp_path: Path) -> None:
     config = chat(tmp_path, TEMPLATE, answer="b " * 5000)
 
