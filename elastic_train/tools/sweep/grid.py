@@ -202,7 +202,7 @@ def _load(path: Path, chosen: Mapping[str, str], environ: Mapping[str, str]) -> 
         given |= {f"validation.{name}": value_text(getattr(source, name)) for name in DATASET_FIELDS}
         given |= {_HOLDOUT: "0", "validation.steps": str(_BATCHES)}
         evaluated = load_config(path, {**given, **chosen}, environ, implied=given)
-        note = f"{lack} on up to {_BATCHES} batches of the training data"
+        note = f"{lack} on up to {_BATCHES} batches of the training data, or of its validation split"
     elif config.validation.enable:
         return loaded
     else:
