@@ -63,6 +63,8 @@ def resume_data(
     notes += dict.fromkeys(note for source in kept for note in _order_notes(config, source))
     # The held-out loss stays comparable only with the same tokens.
     validation = data.validation and replace(data.validation, begins_as_prompts=kept[0].begins_as_prompts)
+    if validation and stored and stored.validation:
+        validation = _resume_validation(stored.validation, validation)
     if template := next((source.chat_template for source in kept if source.is_chat), ""):
         if template != data.chat_template:
             notes.append("the tokenizer has another chat template by now: training and export keep the run's own")
@@ -212,6 +214,19 @@ def _resume_source(before: Source, now: Source, refusal: str, listing: Location)
     if now.kind != "hub" and before.key != now.key:
         raise ConfigError(f"{refusal} the corpus {before.key}, and here is {now.key}: use the same version of Python")
     return now, []
+
+
+def _resume_validation(before: Source, now: Source) -> Source:
+    """Return the validation data, read as conversations or as text as before. Unlike a source, it may be replaced."""
+
+    def identity(source: Source) -> object:
+        files = [(file.size, file.sample) for file in source.files]
+        return source.kind, source.selection.column, files or source.name
+
+    if before.is_chat == now.is_chat or identity(before) != identity(now):
+        return now
+    now = replace(now, is_chat=before.is_chat, chat_template=before.chat_template)
+    return with_files(now, now.files) if now.is_local else now
 
 
 def _with_stored_files(before: Source, now: Source, refusal: str, listing: Location) -> tuple[Source, list[str]]:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from elastic_train.config import ConfigError, ModelConfig, RunConfig, TrainingConfig
+from elastic_train.config import ConfigError, ModelConfig, RunConfig, TrainingConfig, ValidationConfig
 from elastic_train.data import resumed_data
 from elastic_train.data.resumed_data import as_first_release, selection_changes
 from elastic_train.data.run_data import (
@@ -226,3 +226,18 @@ def test_positions_of_the_first_release_count_the_files_that_it_read(old: Path) 
 
     assert names(data) == ["a.txt", "z.txt.gz", "b/c.txt"]
     assert [file.name for file in as_first_release(data.training[0]).files] == ["a.txt", "test.txt", "b/c.txt"]
+
+
+def test_validation_data_that_was_read_as_text_stays_text_until_it_is_replaced(tmp_path: Path, old: Path) -> None:
+    file, line = tmp_path / "held out.jsonl", json.dumps({"chat": json.dumps([{"role": "assistant", "content": "a"}])})
+    file.write_text(line)
+    validation = ValidationConfig(enable=True, dataset=str(file), dataset_column="chat")
+    settings = dataclasses.replace(config(old), validation=validation)
+    as_text = pin_data(settings)
+    (tmp_path / DATA_FILE).write_text(to_json(as_text))
+    (old / "tokenizer" / "chat_template.jinja").write_text("{{ messages }}")
+
+    assert pin_data(settings).validation.is_chat
+    assert resumed_data.resume_data(settings, pin_data(settings), tmp_path, {})[0].validation == as_text.validation
+    file.write_text(f"{line}\n{line}")
+    assert resumed_data.resume_data(settings, pin_data(settings), tmp_path, {})[0].validation.is_chat
