@@ -9,7 +9,8 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice
+from contextlib import suppress
+from itertools import chain, islice
 from typing import Any, Literal, NamedTuple
 
 from elastic_train.config import EnvironmentProblem
@@ -143,16 +144,21 @@ def peek_column(paths: Sequence[Location], kind: str, selection: Selection) -> C
         # A string in the column "text" is a text, whatever it quotes.
         if not isinstance(first, str) or selection.column == TEXT_COLUMN:
             return Column("text")
-        # One bad record must not turn the conversations after it into text, on which the loss has no mask.
-        if not _BEGINS.match(first):
-            # Most such columns have prose, so open no further file for them. Prose may quote a few conversations.
-            are_valid = [not fault_of(value) for value in (first, *islice(values, _PEEKED_RECORDS - 1))]
-            return Column("strings" if 2 * sum(are_valid) > len(are_valid) else "text")
-        fault = fault_of(first)
-        return Column("strings", fault if fault and all(map(fault_of, values)) else "")
+        peeked: list[Any] = [first]
+        with suppress(EnvironmentProblem, OSError):
+            peeked += islice(values, _PEEKED_RECORDS - 1)
+        # The majority decides. One bad record must not turn conversations into text, on which the loss has no mask.
+        # And prose may quote a conversation.
+        if 2 * sum(map(_looks_like_conversation, peeked)) <= len(peeked):
+            return Column("text")
+        return Column("strings", fault_of(first) if all(map(fault_of, chain(peeked, values))) else "")
     except (EnvironmentProblem, OSError):
         # Reading the records reports the cause.
         return Column("unreadable")
+
+
+def _looks_like_conversation(value: Any) -> bool:
+    return (isinstance(value, str) and bool(_BEGINS.match(value))) or not fault_of(value)
 
 
 def fault_of(value: Any) -> str:

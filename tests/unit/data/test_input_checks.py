@@ -202,9 +202,12 @@ def test_a_bad_first_conversation_in_a_string_is_a_note_if_others_are_good(tmp_p
         assert re.search(rf"1 of \d+ sampled records .* as plain text; .*b\.jsonl, record 1: {fault}", "".join(notes))
 
 
-def test_prose_with_a_stray_conversation_stays_text(tmp_path: Path) -> None:
-    prose, question = "a b " * 200, json.dumps([{"role": "user", "content": "a"}])
-    file = records(tmp_path / "b.jsonl", prose, question, prose, column="content")
+@pytest.mark.parametrize("role", ["user", "assistant"])
+@pytest.mark.parametrize("place", [0, 1])
+def test_prose_with_a_stray_conversation_stays_text(tmp_path: Path, role: str, place: int) -> None:
+    texts = ["a b " * 200] * 2
+    texts.insert(place, json.dumps([{"role": role, "content": "a"}]))
+    file = records(tmp_path / "b.jsonl", *texts, column="content")
     config = replace(chat(tmp_path, TEMPLATE), training=TrainingConfig(dataset=str(file), dataset_column="content"))
 
     assert not find_training_sources(config)[0].is_chat

@@ -100,6 +100,14 @@ def test_the_first_record_decides_the_column_and_whether_it_holds_conversations(
     assert (source.selection.column, source.is_chat) == (read, is_chat)
 
 
+def test_a_broken_line_does_not_hide_the_conversations_in_strings_before_it(tmp_path: Path) -> None:
+    (tmp_path / "a.jsonl").write_text(json.dumps({"messages": json.dumps(PLAIN)}) + "\n{broken\n")
+
+    source = find_source(str(tmp_path), "", Selection())
+
+    assert (source.selection.column, source.is_chat) == ("messages", True)
+
+
 @pytest.mark.parametrize(
     ("name", "record"),
     [("a.jsonl", "line 2"), ("a.json", "record 2"), ("a.parquet", "record 2"), ("a.arrow", "record 2")],
