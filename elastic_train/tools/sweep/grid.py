@@ -64,13 +64,14 @@ class Point:
     has_chosen_alpha: bool = False
     """Whether its ``diloco.merge_alpha`` is one that it was given for its overlap."""
 
-    def without_chosen_alpha(self) -> Point:
-        if not self.has_chosen_alpha:
-            return self
+    def as_in_earlier_release(self) -> Point:
+        """Return the run as 0.3 made it. It had no default for ``merge_alpha``, and never evaluated training data."""
         config, to_use = (
-            replace(one, diloco=replace(one.diloco, merge_alpha=0.0)) for one in (self.config, self.to_use)
+            replace(one, diloco=replace(one.diloco, merge_alpha=0.0)) if self.has_chosen_alpha else one
+            for one in (self.config, self.to_use)
         )
-        return replace(self, config=config, to_use=to_use, has_chosen_alpha=False)
+        validation = to_use.validation if names_held_out_data(config) else config.validation
+        return replace(self, config=replace(config, validation=validation), to_use=to_use, has_chosen_alpha=False)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -79,8 +80,6 @@ class Grid:
 
     name: str
     """The config file's name."""
-    swept: tuple[str, ...]
-    """Keys that have several values."""
     points: tuple[Point, ...]
     notes: tuple[str, ...]
     """Notes for the user from loading the configs."""
@@ -96,16 +95,19 @@ class Grid:
         ]
         return hashlib.sha256("\n".join(texts).encode()).hexdigest()[:16]
 
-    def without_chosen_alpha(self) -> Grid:
-        """Return the grid that the releases made whose ``diloco.merge_alpha`` was 0 unless it was set."""
-        if not any(point.has_chosen_alpha for point in self.points):
-            return self
-        note = (
-            f"{MERGE_ALPHA} = 0.0, with which this sweep was begun: that discards what the overlapped steps learn, "
-            "and a sweep with another --out keeps half of it"
-        )
-        notes = (*(other for other in self.notes if not other.startswith(MERGE_ALPHA)), note)
-        return replace(self, points=tuple(point.without_chosen_alpha() for point in self.points), notes=notes)
+    def as_in_earlier_release(self) -> Grid:
+        """Return the grid as 0.3 made it, with notes on what differs."""
+        points, notes = tuple(point.as_in_earlier_release() for point in self.points), list(self.notes)
+        if any(point.has_chosen_alpha for point in self.points):
+            notes = [note for note in notes if not note.startswith(MERGE_ALPHA)]
+            notes.append(
+                f"{MERGE_ALPHA} = 0.0, with which this sweep was begun: that discards what the overlapped steps learn, "
+                "and a sweep with another --out keeps half of it"
+            )
+        if any(old.config.validation != new.config.validation for old, new in zip(points, self.points, strict=True)):
+            notes = [note for note in notes if not note.startswith(_HOLDOUT)]
+            notes.append("this sweep was begun without evaluations, so the models are compared by their training loss")
+        return replace(self, points=points, notes=tuple(notes))
 
 
 def make_grid(path: Path, flags: Mapping[str, str], environ: Mapping[str, str]) -> Grid:
@@ -150,7 +152,7 @@ def make_grid(path: Path, flags: Mapping[str, str], environ: Mapping[str, str]) 
         )
     if problems:
         raise ConfigError("\n".join(problems))
-    return Grid(name=path.stem, swept=swept, points=tuple(points), notes=tuple(notes))
+    return Grid(name=path.stem, points=tuple(points), notes=tuple(notes))
 
 
 def split_values(key: str, text: str) -> tuple[str, ...]:

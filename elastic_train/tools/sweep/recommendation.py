@@ -194,16 +194,10 @@ def setting_values(point: Point) -> dict[str, str]:
     return {key: text for key, text in point.values.items() if key != SEED}
 
 
-def table(settings: Sequence[SweepSetting], recommendation: Recommendation | None, loss_name: str) -> Table:
-    """A row for each setting, the recommended one marked.
-
-    Args:
-        loss_name: which loss it is.
-    """
+def table(settings: Sequence[SweepSetting], recommendation: Recommendation | None) -> Table:
+    """A row for each setting, the recommended one marked."""
     keys = tuple(settings[0].values) if settings else ()
-    results_table = Table(
-        box=None, pad_edge=False, header_style="dim", caption=_caption(settings, loss_name), caption_justify="left"
-    )
+    results_table = Table(box=None, pad_edge=False, header_style="dim")
     results_table.add_column("")
     for name in short_names(keys):
         results_table.add_column(name, justify="right")
@@ -274,7 +268,8 @@ def _toml_lines(config: RunConfig, left_open: Collection[str]) -> Iterator[str]:
             yield from (line for source in config.training.sources for line in source_lines(source))
 
 
-def _caption(settings: Sequence[SweepSetting], loss_name: str) -> str:
+def legend(settings: Sequence[SweepSetting], loss_name: str) -> str:
+    """Explain the columns of ``table``."""
     repeated = max((len(setting.runs) for setting in settings), default=1)
     means = f"; means of up to {repeated} runs" if repeated > 1 else ""
     return (

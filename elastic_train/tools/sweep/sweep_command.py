@@ -53,7 +53,7 @@ def sweep(grid: Grid, *, out: Path | None, jobs: int | None, tolerance: float, a
 
 def as_begun(grid: Grid, out: Path | None) -> Grid:
     """Return the grid with the mathematics of its runs so far, which an earlier release may have made."""
-    earlier = grid.without_chosen_alpha()
+    earlier = grid.as_in_earlier_release()
     return earlier if holds_sweep(out or _folder_of(earlier), earlier) else grid
 
 
@@ -77,7 +77,8 @@ def _print_results(
         return
     console = make_console()
     if settings:
-        console.print(report.table(settings, recommendation, loss))
+        console.print(report.table(settings, recommendation))
+        console.print(Text(report.legend(settings, loss), style="dim italic"), soft_wrap=True)
     if recommendation:
         console.print(Text(f"\nrecommended: {recommendation.setting.name}\n{recommendation.reason}\n"), soft_wrap=True)
         console.print(Text(f"to use it: elastic-train run {shlex.quote(str(config))}"), soft_wrap=True)

@@ -48,7 +48,7 @@ def test_every_combination_is_a_point(config):
     grid = make_grid(config, flags, {})
     combinations = [(p.config.diloco.sync_every, p.config.diloco.outer_lr) for p in grid.points]
     assert combinations == [(5, 0.4), (5, 0.7), (5, 0.9), (10, 0.4), (10, 0.7), (10, 0.9)]
-    assert grid.swept == ("diloco.sync_every", "diloco.outer_lr")
+    assert tuple(grid.points[0].values) == ("diloco.sync_every", "diloco.outer_lr")
     assert {p.config.training.steps for p in grid.points} == {40}
     assert {p.config.model.flavor for p in grid.points} == {"tiny"}
     assert len({p.name for p in grid.points}) == 6

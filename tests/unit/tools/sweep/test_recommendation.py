@@ -100,4 +100,4 @@ def test_a_setting_may_send_nothing():
 
 
 def test_the_table_calls_no_drain_a_failure():
-    assert [column.header for column in table([], None, "").columns][-2] == "restarts"
+    assert [column.header for column in table([], None).columns][-2] == "restarts"

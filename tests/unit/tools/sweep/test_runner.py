@@ -159,6 +159,21 @@ def test_a_sweep_that_was_begun_without_a_merge_goes_on_without_one(tmp_path, gr
     assert as_begun(named, out) == named
 
 
+def test_a_sweep_on_small_data_that_was_begun_without_evaluations_goes_on_without_them(tmp_path, grid):
+    (text := tmp_path / "a.txt").write_text("Some words.")
+    flags = {"diloco.sync_every": "5,10", "training.dataset": str(text)}
+    begun = make_grid(tmp_path / "small.toml", flags | {"validation.enable": "false"}, {})
+    now = make_grid(tmp_path / "small.toml", flags, {})
+    SweepFolder(tmp_path / "out", begun)
+
+    again = as_begun(now, tmp_path / "out")
+
+    assert again.digest == begun.digest != now.digest
+    assert [note for note in again.notes if "compared" in note] == [again.notes[-1]]
+    assert "by their training loss" in again.notes[-1]
+    assert as_begun(now, tmp_path / "other") == now
+
+
 def test_a_folder_takes_no_other_sweep(tmp_path, grid, folder):
     other = make_grid(tmp_path / "small.toml", {"diloco.sync_every": "5,50"}, {})
     with pytest.raises(EnvironmentProblem, match="holds another sweep"):
