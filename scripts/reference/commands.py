@@ -19,8 +19,8 @@ from scripts.reference.markdown import code, document, escaped, joined, paragrap
 _CONFIG_FLAGS = """\
 A command with `--section.key VALUE` in its usage takes every [config key](configuration.md) as a flag, and its
 `--help-all` lists them. The value is TOML, or a bare word for a string. A boolean without a value is true, and
-`--checkpoint.no-enable` is false. In all flags `-` is the same as `_`, and two different values are refused unless the
-flag is repeatable."""
+`--checkpoint.no-enable` is false. In all flags `-` is the same as `_`, and if a flag is given twice, its last value
+counts, with a note. Only a repeatable flag collects all its values."""
 
 _EXIT_CODES = {
     RunResult(status="succeeded").exit_code: "The command succeeded; `run` trained to the last step.",
