@@ -92,8 +92,8 @@ class Holdout:
         about = "about " * bool(every % interval)
         on_the_way = f", {about}every {every} steps" if every < config.training.steps else ""
         return (
-            f"{self._described(source)}; the held-out loss is measured for the starting weights{on_the_way} and at "
-            f"the end, on up to {limit} of that text"
+            f"{self._described(source)}; the held-out loss is measured at step 0{on_the_way} and at the end, "
+            f"on up to {limit} of that text"
         )
 
     def _described(self, source: Source) -> str:

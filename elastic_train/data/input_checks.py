@@ -114,11 +114,11 @@ def has_nothing_to_evaluate(config: RunConfig, training: Sequence[Source]) -> bo
 
 
 def with_holdout(config: RunConfig, source: Source) -> tuple[Source, list[str]]:
-    """Return a dataset with the share that will be held out, and a note on it. Raises as ``preview_holdout`` does."""
+    """Return a dataset with the share of its text that is held out, and a note. Raises as ``preview_holdout`` does."""
     if not config.validation.holdout or source.selection.section == VALIDATION:
         return source, []
     holdout = preview_holdout(config, source)
-    return replace(source, holdout=holdout.share), [holdout.note(config, source)]
+    return replace(source, holdout=holdout.text_share or holdout.share), [holdout.note(config, source)]
 
 
 def source_warnings(config: RunConfig, sources: Sequence[Source]) -> list[str]:

@@ -183,7 +183,7 @@ def open_documents(source: Source, virtual_shards: int, *, patient: bool = True)
 def open_held_out(source: Source, virtual_shards: int) -> Documents:
     """Open the held-out documents of a training dataset that evaluations read. Raises as ``held_out_of`` does."""
     data = datasets.Dataset.from_file(str(held_out_of(source).documents))
-    return Documents(data, virtual_shards, name=f"the held-out documents of {source.name}")
+    return Documents(data, virtual_shards, name=f"{source.name}, among its held-out documents")
 
 
 def held_out_of(source: Source) -> HeldOut:

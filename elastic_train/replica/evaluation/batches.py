@@ -76,7 +76,7 @@ class HeldOutData:
                 raise EvaluationAborted(next(filter(None, self._replica_group.gather_texts(problem))))
             if not self._replica_group.any(batch is not None) and drawn % self._microbatches == 0:
                 if not drawn:
-                    raise EvaluationAborted("its data holds no text")
+                    raise EvaluationAborted("its data has no token that counts in the loss")
                 return
             assert self._loader is not None
             inputs, labels = batch or self._loader.empty_batch()

@@ -159,6 +159,13 @@ def test_too_few_tokens_for_the_holdout_are_a_note(tmp_path: Path) -> None:
         assert "has too few tokens for validation.holdout = 0.01" in notes
 
 
+def test_the_epochs_of_few_documents_count_without_the_text_that_is_held_out(tmp_path: Path) -> None:
+    write_tokenizer(tmp_path)
+    file = records(tmp_path / "a.jsonl", "a " * 6000, "b " * 3000)
+
+    assert "(about 6 k tokens)" in input_notes(mixture(file, tokenizer=tmp_path, holdout=0.01))[-1]
+
+
 def test_conversations_in_strings_are_text_without_a_chat_template(tmp_path: Path) -> None:
     file = records(tmp_path / "a.jsonl", json.dumps([{"role": "user", "content": "a"}]), column="chat")
     config = RunConfig(training=TrainingConfig(dataset=str(file), dataset_column="chat"))

@@ -81,7 +81,7 @@ def test_every_label_counts_once_and_ranks_end_together(
 
     expected = Counter(token for text in texts if text for token in [*map(ord, text[1:]), 1])
     if not expected:
-        assert evaluation == [([], 0, "its data holds no text")] * ranks
+        assert evaluation == [([], 0, "its data has no token that counts in the loss")] * ranks
         return
     labels = Counter(
         label for batches, _, _ in evaluation for batch in batches for label in batch if label != IGNORE_INDEX
