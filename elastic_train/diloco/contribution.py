@@ -104,7 +104,6 @@ class ContributionBuilder:
             layout_digest=self._layout_digest,
             loss=_finite_mean(rank.loss for rank in ranks),
             grad_norm=_finite_mean(rank.grad_norm for rank in ranks),
-            inner_steps=interval.done,
             retired=len(self._peers.retired),
             norm=norm,
             largest=largest,

@@ -65,8 +65,6 @@ class MemberReport(IntRecord):
     """Mean of the interval; NaN if there is none."""
     grad_norm: float = math.nan
     """Mean of the interval; NaN if there is none."""
-    inner_steps: int = 0
-    """Inner steps trained in this interval; with averaged gradients, in this incarnation."""
     retired: int
     """Length of its list of retired slots. All replicas receive that list in the same order."""
     norm: float = 0.0

@@ -410,7 +410,6 @@ def _report(rank: int, tokens: int) -> MemberReport:
         id_base=0,
         loss=math.nan,
         grad_norm=math.nan,
-        inner_steps=1,
         retired=0,
     )
 

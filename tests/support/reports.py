@@ -18,6 +18,5 @@ REPORT = MemberReport(
     id_base=0,
     loss=1.0,
     grad_norm=1.0,
-    inner_steps=5,
     retired=0,
 )

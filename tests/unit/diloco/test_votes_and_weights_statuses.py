@@ -28,7 +28,6 @@ REPORTS = st.builds(
     id_base=COUNT,
     loss=st.floats(),
     grad_norm=st.floats(),
-    inner_steps=COUNT,
     retired=COUNT,
     norm=SIZE,
     largest=SIZE,
@@ -71,7 +70,6 @@ def member(
         id_base=0,
         loss=2.5,
         grad_norm=1.25,
-        inner_steps=10,
         retired=0,
     )
 
