@@ -9,7 +9,7 @@ from elastic_train.observe.terminal import printable
 from elastic_train.run_state.learning import RANDOM_WEIGHTS, HeldOutLoss, LossPoint
 from elastic_train.run_state.state import RunState
 
-_HOW_TO_EVALUATE = "it needs both validation.holdout above 0 and enough data to hold some out"
+_HOW_TO_EVALUATE = "it needs validation.holdout above 0, data to spare, and validation.enable not false"
 
 
 def held_out(run_state: RunState) -> str:

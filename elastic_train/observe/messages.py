@@ -330,7 +330,7 @@ def _since_failure(event: Record, run_state: RunState) -> str | None:
 
 def _failure_detected(event: Record, run_state: RunState) -> str | None:
     if is_drain(event):
-        # The line of replica_left has said it.
+        # The lines of drain_started and replica_left have said it.
         return None
     recovery = run_state.recovery(event["replica"], event.get("incarnation", 0) + 1)
     if recovery is None:

@@ -79,7 +79,7 @@ def _parsed(text: str) -> Any:
     try:
         return json.loads(text)
     except ValueError as error:
-        reason = getattr(error, "msg", "a number is too long")
+        reason = re.sub("( starting)? at$", "", getattr(error, "msg", "a number is too long"))
         raise ValueError(f"the conversation is a text, but not JSON ({reason}): write it with json.dumps") from error
 
 

@@ -10,7 +10,7 @@ from elastic_train.process_setup import rank_log_path
 from elastic_train.run_state.state import RunState
 from tests.support.walkthrough import START, event, events, metrics_records, states, sync
 
-NO_EVALUATION = "no held-out loss: it needs both validation.holdout above 0 and enough data to hold some out"
+NO_EVALUATION = "no held-out loss: it needs validation.holdout above 0, data to spare, and validation.enable not false"
 
 
 def test_summary_of_the_walkthrough_has_the_expected_lines() -> None:
