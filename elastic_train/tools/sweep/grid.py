@@ -19,6 +19,7 @@ from elastic_train.config import (
     Loaded,
     ModelConfig,
     RunConfig,
+    ValidationConfig,
     load_config,
 )
 from elastic_train.config.keys import changed, keys, value_text
@@ -65,13 +66,15 @@ class Point:
     """Whether its ``diloco.merge_alpha`` is one that it was given for its overlap."""
 
     def as_in_earlier_release(self) -> Point:
-        """Return the run as 0.3 made it. It had no default for ``merge_alpha``, and never evaluated training data."""
+        """Return the run as 0.3 made it. It chose no ``merge_alpha``, and added no evaluation on small data."""
         config, to_use = (
             replace(one, diloco=replace(one.diloco, merge_alpha=0.0)) if self.has_chosen_alpha else one
             for one in (self.config, self.to_use)
         )
-        validation = to_use.validation if names_held_out_data(config) else config.validation
-        return replace(self, config=replace(config, validation=validation), to_use=to_use, has_chosen_alpha=False)
+        holdout = ValidationConfig(enable=True, holdout=to_use.validation.holdout or _SHARE)
+        if names_held_out_data(config) and not _can_hold_out(replace(config, validation=holdout)):
+            config = replace(config, validation=to_use.validation)
+        return replace(self, config=config, to_use=to_use, has_chosen_alpha=False)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -105,8 +108,8 @@ class Grid:
                 "and a sweep with another --out keeps half of it"
             )
         if any(old.config.validation != new.config.validation for old, new in zip(points, self.points, strict=True)):
-            notes = [note for note in notes if not note.startswith(_HOLDOUT)]
-            notes.append("this sweep was begun without evaluations, so the models are compared by their training loss")
+            notes = [note for note in notes if "models are compared" not in note]
+            notes.append("as this sweep began, its models are compared by training loss; another --out evaluates them")
         return replace(self, points=points, notes=tuple(notes))
 
 

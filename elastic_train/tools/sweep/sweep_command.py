@@ -53,8 +53,8 @@ def sweep(grid: Grid, *, out: Path | None, jobs: int | None, tolerance: float, a
 
 def as_begun(grid: Grid, out: Path | None) -> Grid:
     """Return the grid with the mathematics of its runs so far, which an earlier release may have made."""
-    earlier = grid.as_in_earlier_release()
-    return earlier if holds_sweep(out or _folder_of(earlier), earlier) else grid
+    grids = (grid, grid.as_in_earlier_release())
+    return next((one for one in grids if holds_sweep(out or _folder_of(one), one)), grid)
 
 
 def _print_results(

@@ -161,7 +161,7 @@ def test_a_sweep_that_was_begun_without_a_merge_goes_on_without_one(tmp_path, gr
 
 def test_a_sweep_on_small_data_that_was_begun_without_evaluations_goes_on_without_them(tmp_path, grid):
     (text := tmp_path / "a.txt").write_text("Some words.")
-    flags = {"diloco.sync_every": "5,10", "training.dataset": str(text)}
+    flags = {"diloco.sync_every": "5,10", "training.dataset": str(text), "job.dump_folder": str(tmp_path)}
     begun = make_grid(tmp_path / "small.toml", flags | {"validation.enable": "false"}, {})
     now = make_grid(tmp_path / "small.toml", flags, {})
     SweepFolder(tmp_path / "out", begun)
@@ -170,8 +170,22 @@ def test_a_sweep_on_small_data_that_was_begun_without_evaluations_goes_on_withou
 
     assert again.digest == begun.digest != now.digest
     assert [note for note in again.notes if "compared" in note] == [again.notes[-1]]
-    assert "by their training loss" in again.notes[-1]
+    assert "by training loss" in again.notes[-1]
     assert as_begun(now, tmp_path / "other") == now
+    for one in (begun, now):
+        SweepFolder(tmp_path / f"sweep-small-{one.digest[:8]}", one)
+    assert as_begun(now, None) == now
+
+
+def test_an_earlier_sweep_on_large_data_keeps_its_evaluation_of_named_data(tmp_path, grid):
+    flags = {"diloco.overlap_steps": "1,2", "validation.dataset": "c4_validation"}
+    begun = make_grid(tmp_path / "small.toml", flags | {"diloco.merge_alpha": "0"}, {})
+    SweepFolder(tmp_path / "out", begun)
+
+    again = as_begun(make_grid(tmp_path / "small.toml", flags, {}), tmp_path / "out")
+
+    assert again.digest == begun.digest
+    assert again.points[0].config.validation.enable
 
 
 def test_a_folder_takes_no_other_sweep(tmp_path, grid, folder):
