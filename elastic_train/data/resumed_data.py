@@ -12,7 +12,7 @@ from elastic_train.config import ConfigError, RunConfig
 from elastic_train.data.files.folder_listing import DataFile, with_samples
 from elastic_train.data.files.ranges import location_of
 from elastic_train.data.run_data import DATA_FILE, RunData, data_of, pin_source, readers_of, with_files
-from elastic_train.data.selection import Selection
+from elastic_train.data.selection import Selection, listed
 from elastic_train.data.sources import Source, find_source, listed_files
 from elastic_train.data.tokenization.tokenizer import FOLDER as TOKENIZER
 from elastic_train.storage.store_path import Location
@@ -254,12 +254,11 @@ def _with_stored_files(before: Source, now: Source, refusal: str, listing: Locat
     notes = _rewritten_notes(before, kept)
     if not current_files:
         return kept, notes
-    new_files = list(current_files)
-    examples = ", ".join(new_files[:_NAMED]) + (", ..." if len(new_files) > _NAMED else "")
+    count = len(current_files)
     return kept, [
         *notes,
-        f"not read: {len(new_files)} file{'s' * (len(new_files) > 1)} of {now.path} that the run did not begin with, "
-        f"as its positions count the others: {examples}",
+        f"not read: {count} file{'s' * (count > 1)} of {now.path} that the run did not begin with, "
+        f"as its positions count the others: {listed(current_files, _NAMED)}",
     ]
 
 
