@@ -14,3 +14,8 @@ def read_or_empty(path: Path, *, last_bytes: int | None = None) -> bytes:
             file.seek(max(0, os.fstat(file.fileno()).st_size - last_bytes))
         return file.read(last_bytes)
     return b""
+
+
+def read_tail(path: Path, hosts: int = 1) -> str:
+    """Return the end of a log that so many hosts write, which may explain their exit."""
+    return read_or_empty(path, last_bytes=4000 * hosts).decode(errors="replace")

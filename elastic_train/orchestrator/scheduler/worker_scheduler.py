@@ -21,7 +21,8 @@ from elastic_train.orchestrator.certificates import Authority, authority_of
 from elastic_train.orchestrator.scheduler.interface import Allocation, HostFailed, Scheduler, retry_until_cancelled
 from elastic_train.orchestrator.scheduler.other_code import CodeRefusals, OtherCode, describe_other_code, version_in
 from elastic_train.orchestrator.scheduler.worker_link import LinkedHost, WorkerLink
-from elastic_train.replica.health.error_text import last_words, read_tail
+from elastic_train.replica.health.error_text import last_words
+from elastic_train.storage.optional_file import read_tail
 from elastic_train.storage.relay import Relay
 
 _LOG_WAIT_S = 3.0

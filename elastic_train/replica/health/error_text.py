@@ -6,9 +6,6 @@ The restart policy compares these lines. Errors of CUDA, NCCL and the compiler e
 from __future__ import annotations
 
 import re
-from pathlib import Path
-
-from elastic_train.storage.optional_file import read_or_empty
 
 _HEADING = re.compile(r"^.*Traceback .*?\(most recent call last\):\s*$", re.MULTILINE)
 _LOG_RECORD = re.compile(r"^\d{4}-\d\d-\d\d \d\d:\d\d", re.MULTILINE)
@@ -30,11 +27,6 @@ def first_line(text: str) -> str:
     lines = [line.strip() for line in text.splitlines() if line.strip()][: _HEADINGS + 1]
     end = next((number for number, line in enumerate(lines, 1) if not line.endswith(":")), len(lines))
     return " ".join(lines[:end])
-
-
-def read_tail(path: Path, size: int = 4000) -> str:
-    """Return the last bytes of a program's log, which may explain its exit; empty if it cannot be read."""
-    return read_or_empty(path, last_bytes=size).decode(errors="replace")
 
 
 def last_words(output: str) -> str:

@@ -26,11 +26,10 @@ from elastic_train.orchestrator.scheduler.slurm import commands
 from elastic_train.orchestrator.scheduler.slurm.sbatch_script import replica_script
 from elastic_train.orchestrator.scheduler.slurm.site_defaults import job_environment
 from elastic_train.process_setup import current_folder
-from elastic_train.replica.health.error_text import read_tail
+from elastic_train.storage.optional_file import read_tail
 
 _GRACE_S = 10.0
 """Added to the replica's own time to drain, and to write the last checkpoint."""
-_OUTPUT_BYTES = 4000
 
 
 class SlurmQueue(BatchQueue):
@@ -74,7 +73,7 @@ class SlurmQueue(BatchQueue):
         return JobLook(phase=status.phase, reason=status.reason, hosts=commands.expand_hostlist(status.nodes))
 
     def read_outputs(self, request: JobRequest, hosts: Sequence[str]) -> Mapping[str, str]:
-        output = read_tail(self._logs / f"{request.name}.log", _OUTPUT_BYTES * request.hosts)
+        output = read_tail(self._logs / f"{request.name}.log", request.hosts)
         if len(hosts) != request.hosts:
             # A completing job lists only the nodes that are still busy, so their indices are unknown.
             return {request.name: output}
