@@ -72,7 +72,8 @@ class Point:
             for one in (self.config, self.to_use)
         )
         holdout = ValidationConfig(enable=True, holdout=to_use.validation.holdout or _SHARE)
-        if names_held_out_data(config) and not _can_hold_out(replace(config, validation=holdout)):
+        is_added = config.validation != to_use.validation
+        if is_added and names_held_out_data(config) and not _can_hold_out(replace(config, validation=holdout)):
             config = replace(config, validation=to_use.validation)
         return replace(self, config=config, to_use=to_use, has_chosen_alpha=False)
 
