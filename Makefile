@@ -80,6 +80,8 @@ $(RUNNABLE) $(INSTALLED): pyproject.toml $(CONSTRAINTS) | $(TORCH_PIN)
 	@$(PIP) -c $(CONSTRAINTS) -c $(TORCH_PIN) -e '$(PACKAGE)'
 	@# Some tests compile for a GPU, which needs triton. Only a torch that brought none may get one.
 	@if [ $@ = $(INSTALLED) ]; then $(BIN)/python -c 'import triton' 2> /dev/null || $(PIP) triton==3.7.1; fi
+	@# The tests read the chat templates that TRL ships. It stays off the path, and without accelerate, which users lack too.
+	@if [ $@ = $(INSTALLED) ]; then $(PIP) --no-deps --upgrade --target $(VENV)/trl trl==1.21.0; fi
 ifneq ($(PIP_COMPILE),false)
 	@# Images often forbid Python to keep what it compiles. As with pip, a library's file that does not compile is no error.
 	@$(BIN)/python -W ignore -m compileall -qq -j 0 -x '/site-packages/.*/tests/' $(VENV)/lib elastic_train scripts || true

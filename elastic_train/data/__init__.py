@@ -3,10 +3,12 @@
 - ``sources``: finds and checks the dataset that a config names
 - ``selection``: the keys that select a column, split, subset and files
 - ``files/``: lists, chooses and reads the user's files
-- ``hub``: retries reads from data hubs
+- ``findings``: counts what is surprising in the records, and words the notes
+- ``hub``: opens a dataset on the hub, and retries reads
 - ``tokenization/``: turns texts and conversations into token ids
 - ``holdout``: decides which training documents are held out
 - ``input_checks``: checks a config's datasets against each other, the holdout and the tokenizer
+- ``preview``: reads a dataset, or a part of it, without converting it
 - ``size_estimate``: the tokens of a dataset that is not converted
 - ``run_data``: pins a run's files and tokenizer
 - ``resumed_data``: compares them with a checkpoint's
@@ -19,4 +21,5 @@
 - ``read_ahead``: the thread that reads ahead of the step
 - ``read_monitor``: reports reads to the failure detection
 - ``sample_log``: logs every drawn sample
+- ``shown_samples``: prints samples for the user
 """

@@ -1,7 +1,7 @@
 """Which training documents ``validation.holdout`` keeps out of training, and which of them are evaluated.
 
-A hash of its text decides about a document. So neither seed, readers nor order matter, identical copies stay together,
-and a stream needs no list. Of token files, a share of the sequences is held out.
+A hash of the text that the model sees decides about a document. So neither seed, readers nor order matter, copies stay
+together, and a stream needs no list. Of token files, a share of the sequences is held out.
 
 Nothing is held out of a dataset that cannot spare anything. That is never an error, because the examples, ``init`` and
 ``sweep`` set the key for data that they do not know. The decision follows from the pinned data alone, so all hosts and
@@ -12,9 +12,10 @@ This module only decides: it reads nothing, and imports nothing heavy.
 
 from __future__ import annotations
 
+import unicodedata
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 import xxhash
@@ -22,6 +23,7 @@ import xxhash
 from elastic_train.config import RunConfig
 from elastic_train.config.validation_checks import names_held_out_data
 from elastic_train.data.sources import Source
+from elastic_train.data.tokenization.rendered import visible_text
 
 KEY = "validation.holdout"
 SEQUENCES = 128
@@ -57,12 +59,14 @@ class Holdout:
     rows: tuple[int, ...] = ()
     """Indices of the held-out documents in the dataset's order."""
     text_share: float = 0.0
+    composes: bool = False
+    """Whether texts are compared in Unicode's composed form, into which many tokenizers bring them."""
 
     def holds(self, text: str) -> bool:
         """Return whether a document is held out."""
         if self.documents is not None:
-            return _hash(text) in self.hashes
-        return _hash(text) < self.share * 2**64
+            return _hash(text, self.composes) in self.hashes
+        return _hash(text, self.composes) < self.share * 2**64
 
     def note(self, config: RunConfig, source: Source) -> str:
         """Tell the user what is held out of a dataset, and how it is evaluated."""
@@ -114,19 +118,19 @@ NONE_FOUND = Holdout(share=0.0)
 """Of a dataset that has many, if the share is too small to take one of those that were searched."""
 
 
-def choose(texts: Iterable[str], share: float, budget: int) -> Holdout:
+def choose(texts: Iterable[str], share: float, budget: int, *, composes: bool = True) -> Holdout:
     """Return what is held out of a dataset.
 
     Args:
         texts: all its documents, in order. They are read until there are more than ``FEW``, of which the share holds
             out some but not all; or ``budget`` characters.
     """
-    by_share, sides = Holdout(share=share), set[bool]()
+    by_share, sides = Holdout(share=share, composes=composes), set[bool]()
     hashes, chars = list[int](), Counter[int]()
     for text in texts:
         if len(hashes) <= FEW:
-            hashes.append(_hash(text))
-            chars[hashes[-1]] += len(text.strip())
+            hashes.append(_hash(text, composes))
+            chars[hashes[-1]] += len(visible_text(text).strip())
         if len(sides) < 2 and text.strip():
             sides.add(by_share.holds(text))
         budget -= len(text)
@@ -147,8 +151,8 @@ def choose(texts: Iterable[str], share: float, budget: int) -> Holdout:
     if not chosen or held_out_chars < min(_LEAST_CHARS, enough):
         return NOTHING
     rows = tuple(row for row, text_hash in enumerate(hashes) if text_hash in chosen)
-    return Holdout(
-        share=share, documents=len(hashes), hashes=frozenset(chosen), rows=rows, text_share=held_out_chars / total
+    return replace(
+        by_share, documents=len(hashes), hashes=frozenset(chosen), rows=rows, text_share=held_out_chars / total
     )
 
 
@@ -164,7 +168,7 @@ def sample(regions: Sequence[Iterable[str]], holdout: Holdout, budget: int) -> l
         read = kept = 0
         for text in region:
             if holdout.holds(text) and text.strip():
-                texts_by_hash[_hash(text)] = text
+                texts_by_hash[_hash(text, holdout.composes)] = text
                 kept += len(text)
             read += max(len(text), _RECORD_COST)
             if holdout.documents is None and (read * len(regions) > budget or kept * len(regions) > _SAMPLE_CHARS):
@@ -172,8 +176,10 @@ def sample(regions: Sequence[Iterable[str]], holdout: Holdout, budget: int) -> l
     return [texts_by_hash[text_hash] for text_hash in sorted(texts_by_hash)]
 
 
-def _hash(text: str) -> int:
-    return xxhash.xxh3_64_intdigest(text.strip().encode(errors="surrogatepass"))
+def _hash(document: str, composes: bool) -> int:
+    text = visible_text(document).strip()
+    text = unicodedata.normalize("NFC", text) if composes else text
+    return xxhash.xxh3_64_intdigest(text.encode(errors="surrogatepass"))
 
 
 class SequenceSplit(NamedTuple):

@@ -1,11 +1,13 @@
-"""Retries reads from data hubs, which may be slow, rate-limited or down."""
+"""Opens datasets on the hub, and retries reads from it: it may be slow, rate-limited or down."""
 
 from __future__ import annotations
 
 import random
 import time
 from collections.abc import Callable
-from typing import TypeVar
+from contextlib import suppress
+from functools import cache
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import aiohttp
 import httpx
@@ -15,13 +17,20 @@ from huggingface_hub.errors import HfHubHTTPError, RepositoryNotFoundError
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data import read_monitor
+from elastic_train.data.selection import Selection, listed
+from elastic_train.helper_process import Helper, Parent
 from elastic_train.storage.store_path import error_chain
+
+if TYPE_CHECKING:
+    import datasets
 
 T = TypeVar("T")
 
 _FIRST_PAUSE_S = 1.0
 _LONGEST_PAUSE_S = 60.0
 _REQUEST_TIMEOUT_S = 10.0
+_FIRST_RECORDS = 1000
+_FIRST_RECORDS_S = 120.0
 
 _TRANSIENT_STATUS = {408, 425, 429}
 """Transient HTTP statuses below 500: timeout, too early, too many requests."""
@@ -80,6 +89,57 @@ def revision_of(dataset: str, key: str = "training.dataset") -> str:
         raise EnvironmentProblem(missing_dataset_message(dataset, key)) from error
     except (HfHubHTTPError, *_TRANSIENT_ERRORS):
         return ""
+
+
+def open_stream(dataset: str, selection: Selection, revision: str) -> datasets.IterableDataset:
+    """Open a dataset on the hub. An empty revision stands for the current one.
+
+    Raises:
+        EnvironmentProblem: it has no such split.
+        Exception: whatever ``datasets`` raises.
+    """
+    import datasets
+
+    splits = datasets.load_dataset(
+        dataset,
+        name=selection.subset or None,
+        data_files=selection.files or None,
+        streaming=True,
+        revision=revision or None,
+    )
+    wanted = selection.split or "train"
+    if wanted == "all":
+        return datasets.concatenate_datasets(list(splits.values()))
+    if wanted not in splits:
+        raise EnvironmentProblem(
+            f'{selection.key} "{dataset}" has no split "{wanted}" but {listed(map(str, splits))}: set '
+            f"{selection.key}_split to one"
+        )
+    return splits[wanted]
+
+
+@cache
+def first_records(dataset: str, selection: Selection) -> list[dict[str, Any]]:
+    """Return the first records of a dataset on the hub; none if it does not give them. The run then reports why."""
+    with suppress(EnvironmentProblem):
+        if revision := revision_of(dataset):
+            # The libraries for that are heavy, and leave threads.
+            with Helper(
+                f"{__name__}:read_in_helper", f"reads {dataset}", raises=EnvironmentProblem, expected=(Exception,)
+            ) as helper:
+                helper.send(dataset, selection, revision)
+                return list(helper.receive(timeout_s=_FIRST_RECORDS_S))
+    return []
+
+
+def read_in_helper(parent: Parent, dataset: str, selection: Selection, revision: str) -> list[dict[str, Any]]:
+    import datasets
+
+    from elastic_train.data.files.parquet_and_arrow import records_of
+
+    datasets.disable_progress_bars()
+    tables = open_stream(dataset, selection, revision).with_format("arrow").iter(batch_size=_FIRST_RECORDS)
+    return records_of(next(tables))
 
 
 def missing_dataset_message(dataset: str, key: str) -> str:

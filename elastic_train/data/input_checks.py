@@ -19,30 +19,36 @@ from elastic_train.config.model.flavors import EMBEDDED_VOCABULARY
 from elastic_train.config.model.schema import ModelConfig, shape_of
 from elastic_train.config.source_schema import SourceConfig
 from elastic_train.config.validation_checks import names_held_out_data
-from elastic_train.data.files.conversations import ROLES, fault_of, messages_of, read_conversations
+from elastic_train.data.files.records import PEEKED_RECORDS, notes_on
 from elastic_train.data.files.token_files import check_token_files
 from elastic_train.data.files.token_formats import describe
 from elastic_train.data.holdout import Holdout, choose, holdout_of_tokens
+from elastic_train.data.host_cache.corpus import tokenizer_folder
+from elastic_train.data.preview import preview_of
 from elastic_train.data.selection import VALIDATION, listed
 from elastic_train.data.sources import (
+    SMALL_BYTES,
     Source,
     check_source,
     find_training_sources,
+    first_cells,
     first_texts,
     mistyped_path_warning,
     name_bad_encodings,
     plain_json_warning,
+    refuse_unusable,
     source_of,
     spread_files,
     texts_in,
+    with_template,
 )
 from elastic_train.data.tokenization.tokenizer import Tokenizer, refuse_bare_vocabulary, try_tokenizer
 
 _TRIAL_FILES = 4
 _TRIAL_RECORDS = 16
-_TRIAL_MESSAGES = 4
+_SEARCHED_RECORDS = 1000
 _TRIAL_CHARS = 500
-"""Of each text or message."""
+"""Of each text or conversation."""
 _PREVIEW_BYTES = 1 << 25
 _PREVIEW_CHARS = 1 << 28
 """Compressed files hold more text than their size says."""
@@ -61,11 +67,12 @@ class _Overlap(NamedTuple):
     """The names of that data."""
 
 
-def check_inputs(config: RunConfig, *, resumes: bool = False) -> list[str]:
+def check_inputs(config: RunConfig, *, resumes: bool = False, previews: bool = True) -> list[str]:
     """Run the quick checks of training data, validation data and tokenizer, and return notes for the user.
 
     Args:
         resumes: leave out ``check_tokens``, since the checkpoint says how each source becomes tokens.
+        previews: as for ``check_tokens``.
 
     Raises:
         EnvironmentProblem: one of them cannot be used.
@@ -81,7 +88,9 @@ def check_inputs(config: RunConfig, *, resumes: bool = False) -> list[str]:
     notes += source_warnings(config, sources)
     if assets := config.model.hf_assets_path:
         notes += check_tokenizer(assets, config.model, trial_texts(training))
-    return notes + [note for source in sources if not resumes for note in check_tokens(config, source)]
+    return notes + [
+        note for source in sources if not resumes for note in check_tokens(config, source, previews=previews)
+    ]
 
 
 def sections_read(config: RunConfig) -> dict[str, SourceConfig | ValidationConfig]:
@@ -101,10 +110,15 @@ def preview_holdout(config: RunConfig, training: Source) -> Holdout:
         return holdout_of_tokens(replace(training, holdout=share), tokens, config.training.seq_len)
     if not training.is_local or sum(file.size for file in training.files) > _PREVIEW_BYTES:
         return Holdout(share=share)
+    try:
+        reader = _with_template(config, training).reader()
+    except EnvironmentProblem:
+        # The checks of the tokenizer report that.
+        return Holdout(share=share)
     paths = spread_files(training, len(training.files))
     with name_bad_encodings(training):
-        texts = (text for path in paths for text in texts_in(training, path, _PREVIEW_ROWS))
-        return choose(texts, share, _PREVIEW_CHARS)
+        texts = (text for path in paths for text in texts_in(reader, path, _PREVIEW_ROWS))
+        return choose(texts, share, _PREVIEW_CHARS, composes=not training.as_earlier_release)
 
 
 def has_nothing_to_evaluate(config: RunConfig, training: Sequence[Source]) -> bool:
@@ -241,9 +255,6 @@ def _trial_text(source: Source) -> str:
     if not source.is_local:
         return _ENGLISH
     texts = [text for path in spread_files(source, _TRIAL_FILES) for text in first_texts(source, path, _TRIAL_RECORDS)]
-    if source.is_chat:
-        conversations = (stored for stored in texts if not fault_of(stored))
-        texts = [message["content"] for stored in conversations for message in messages_of(stored)[:_TRIAL_MESSAGES]]
     return "\n".join(text[:_TRIAL_CHARS] for text in texts).encode(errors="ignore").decode()
 
 
@@ -273,71 +284,64 @@ def check_tokenizer(
     return [note for key, text in trials for note in try_tokenizer(Path(tokenizer.folder), text, key)]
 
 
-def check_tokens(config: RunConfig, source: Source) -> list[str]:
+def check_tokens(config: RunConfig, source: Source, *, previews: bool = True) -> list[str]:
     """Check that token files, or the first conversations, give tokens that can be trained on. Return notes.
 
     Call it after ``check_source`` and ``check_tokenizer``.
 
+    Args:
+        previews: also read on, for notes on the records. A run gets those from its conversion instead.
+
     Raises:
         EnvironmentProblem: an id is beyond the vocabulary; or the chat template is missing, fails, or finds no answer.
     """
-    assets = config.model.hf_assets_path
-    try:
-        if source.kind == "tokens":
+    assets, notes = config.model.hf_assets_path, list[str]()
+    if source.kind == "tokens":
+        try:
             notes = check_token_files(source.paths, Tokenizer.read(assets).size if assets else EMBEDDED_VOCABULARY)
-        else:
-            notes = _check_conversations(source, assets, config.training.seq_len) if source.is_chat else []
-    except EnvironmentProblem as problem:
-        raise EnvironmentProblem(f"{source.selection.key}: {problem}") from problem
+        except EnvironmentProblem as problem:
+            raise EnvironmentProblem(f"{source.selection.key}: {problem}") from problem
+    elif source.has_records and not source.as_earlier_release:
+        source = _with_template(config, source)
+        if source.is_chat:
+            _check_conversations(source)
+        notes = _preview_notes(config, source) if previews else []
     return [f"{source.selection.key}: {note}" for note in notes]
 
 
-def _check_conversations(source: Source, hf_assets_path: str, seq_len: int) -> list[str]:
-    if not hf_assets_path:
-        raise EnvironmentProblem(
-            "conversations need a chat template, but the embedded tokenizer has none: set model.hf_assets_path to the "
-            "tokenizer of a chat model"
-        )
-    # Only conversations need Jinja.
-    from elastic_train.data.tokenization.encoder import Encoder, chat_template_of
+def _with_template(config: RunConfig, source: Source) -> Source:
+    return with_template(source, tokenizer_folder(config.model.hf_assets_path)) if source.is_chat else source
 
-    folder = Path(hf_assets_path).expanduser().absolute()
-    template = source.chat_template or chat_template_of(folder)
-    if not source.is_local:
-        return []
-    encoder = Encoder.load(folder, template)
-    lengths, roles, faults, has_answer = list[int](), set[str](), list[str](), False
-    for path in spread_files(source, _TRIAL_FILES):
-        for number, stored in islice(read_conversations(path, source.kind, source.selection), _TRIAL_RECORDS):
-            if fault := fault_of(stored):
-                faults.append(f"{path}, record {number}: {fault}")
-                continue
-            try:
-                ids, loss_mask = encoder.conversation(stored)
-            except ValueError as error:
-                raise EnvironmentProblem(
-                    f"{path}, record {number}: {error}; change the record, or the template in {folder}"
-                ) from error
-            lengths.append(len(ids))
-            roles.update(message["role"] for message in messages_of(stored))
-            has_answer = has_answer or any(loss_mask)
-    if lengths and not has_answer:
-        remedy = (
-            f"check that the chat template in {folder} prints the answers"
-            if "assistant" in roles
-            else f'give the answers the role "assistant" (found: {listed(sorted(roles))})'
-        )
-        raise EnvironmentProblem(
-            f"only the assistant's tokens count in the loss, and the first conversations have none: {remedy}"
-        )
-    share = f"{len(faults)} of {len(faults) + len(lengths)} sampled records"
-    notes = [f"{share} are not valid conversations, and are trained on as plain text; {fault}" for fault in faults[:1]]
-    if unknown := sorted(roles - ROLES):
-        notes.append(f'only messages of the role "assistant" count in the loss, and not those of {listed(unknown)}')
-    if not (longer := sum(length > seq_len for length in lengths)):
+
+def _check_conversations(source: Source) -> None:
+    if source.kind == "hub":
+        preview = preview_of(source)
+        refuse_unusable(source, preview.findings, len(preview.texts), tolerates=True)
+        return
+    reader = source.reader()
+    # Records without an answer give no document, so a few of them at the beginning do not matter.
+    count = sum(
+        len(list(islice(reader.documents(path, cells), PEEKED_RECORDS)))
+        for path, cells in first_cells(source, _TRIAL_FILES, _SEARCHED_RECORDS)
+    )
+    refuse_unusable(source, reader.findings, count, tolerates=False)
+
+
+def _preview_notes(config: RunConfig, source: Source) -> list[str]:
+    with name_bad_encodings(source):
+        preview = preview_of(source)
+    notes = notes_on(preview.findings, source.selection, is_sample=not preview.is_whole)
+    if not source.is_chat:
         return notes
-    return [
-        *notes,
-        f"{longer} of {len(lengths)} sampled conversations have more tokens than training.seq_len = {seq_len} (up to "
-        f"{max(lengths)}), and are split over samples: raise it, so that an answer sees its question",
-    ]
+    # The imports take a quarter of a second.
+    import numpy as np
+
+    from elastic_train.data.host_cache.token_counts import too_long_notes
+    from elastic_train.data.tokenization.encoder import Encoder
+
+    texts = preview.texts
+    sizes = np.array([len(text.encode(errors="replace")) for text in texts], np.int64)
+    if preview.is_whole:
+        refuse_unusable(source, preview.findings, len(texts), tolerates=sizes.sum() > SMALL_BYTES)
+    encoder, seq_len = Encoder.load(tokenizer_folder(config.model.hf_assets_path)), config.training.seq_len
+    return notes + too_long_notes(sizes, texts.__getitem__, encoder, seq_len, is_sample=not preview.is_whole)

@@ -119,8 +119,8 @@ class _ThreadMonitor(read_monitor.ReadMonitor):
             self._wait_until_wanted()
         self._process_monitor.report_reading(record)
 
-    def note(self, text: str) -> None:
-        self._process_monitor.note(text)
+    def note(self, text: str, topic: str = "") -> None:
+        self._process_monitor.note(text, topic)
 
     @contextmanager
     def wait_for_remote(self, source: str) -> Iterator[None]:

@@ -25,8 +25,8 @@ class ReadMonitor:
         record from here. It costs about a microsecond.
         """
 
-    def note(self, text: str) -> None:
-        """Tell the user something about the data. A reader may repeat it, and the run shows it once."""
+    def note(self, text: str, topic: str = "") -> None:
+        """Tell the user something about the data. The run shows one note of a topic, which by default is its text."""
 
     @contextmanager
     def wait_for_remote(self, source: str) -> Iterator[None]:

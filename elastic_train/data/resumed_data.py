@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from elastic_train.config import ConfigError, RunConfig
 from elastic_train.data.files.folder_listing import DataFile, with_samples
+from elastic_train.data.files.layouts import LAYOUTS
 from elastic_train.data.files.ranges import location_of
 from elastic_train.data.run_data import DATA_FILE, RunData, data_of, pin_source, readers_of, with_files
-from elastic_train.data.selection import Selection, listed
+from elastic_train.data.selection import TEXT_COLUMN, Selection, listed
 from elastic_train.data.sources import Source, find_source, listed_files
 from elastic_train.data.tokenization.tokenizer import FOLDER as TOKENIZER
 from elastic_train.storage.store_path import Location
@@ -61,6 +62,12 @@ def resume_data(
             notes += source_notes
     notes += [f"{source.subject} is new, and is read from its beginning" for source in added]
     notes += dict.fromkeys(note for source in kept for note in _order_notes(config, source))
+    notes += [
+        f"{source.subject} goes on as an earlier release read it: only its column {source.selection.column}, with no "
+        "check of what the chat template makes of it"
+        for source in kept
+        if source.is_chat and source.as_earlier_release
+    ]
     # The held-out loss stays comparable only with the same tokens.
     validation = data.validation and replace(data.validation, begins_as_prompts=kept[0].begins_as_prompts)
     if validation and stored and stored.validation:
@@ -124,13 +131,13 @@ def as_first_release(now: Source) -> Source:
     section = now.selection.section
     if changes := selection_changes(replace(now, selection=Selection(), holdout=0.0), now):
         raise ConfigError(f"the checkpoint is of a run with other data: {', '.join(changes)}; remove that setting")
-    now = replace(now, seed=None, shards=0, first_readers=0, begins_as_prompts=False)
+    now = replace(now, seed=None, shards=0, first_readers=0, begins_as_prompts=False, as_earlier_release=True)
     if not now.is_local:
         return now
     first_release = find_source(now.path, "", Selection(section=section, as_first_release=True))
     if [file.name for file in first_release.files] == [file.name for file in now.files]:
         return now
-    return pin_source(replace(first_release, name=now.name, weights=now.weights))
+    return pin_source(replace(first_release, name=now.name, weights=now.weights, as_earlier_release=True))
 
 
 def _first_release_source(dataset: object, sources: Sequence[Source], refusal: str) -> Source:
@@ -192,16 +199,17 @@ def _missing_source_error(refusal: str, name: str) -> ConfigError:
 
 def _resume_source(before: Source, now: Source, refusal: str, listing: Location) -> tuple[Source, list[str]]:
     """Return a source with the documents, the order and the tokens that it had, and notes."""
+    if now.kind == "hub" and now.selection.column == TEXT_COLUMN and before.selection.column in LAYOUTS:
+        # The hub has not answered now, so the layout is not known.
+        now = replace(now, selection=replace(now.selection, column=before.selection.column))
     if before.kind == now.kind and (keys := selection_changes(before, now)):
         raise ConfigError(f"{refusal} other data: {', '.join(keys)}; give it the same data")
     now = replace(
-        now,
+        _read_as(before, now),
         seed=before.seed,
         shards=before.shards,
         first_readers=before.first_readers,
         begins_as_prompts=before.begins_as_prompts,
-        is_chat=before.is_chat,
-        chat_template=before.chat_template,
     )
     if before.is_local and before.kind == now.kind:
         return _with_stored_files(before, now, refusal, listing)
@@ -223,10 +231,22 @@ def _resume_validation(before: Source, now: Source) -> Source:
         files = [(file.size, file.sample) for file in source.files]
         return source.kind, source.selection.column, files or source.name
 
-    if before.is_chat == now.is_chat or identity(before) != identity(now):
+    if identity(before) != identity(now):
         return now
-    now = replace(now, is_chat=before.is_chat, chat_template=before.chat_template)
+    now = _read_as(before, now)
     return with_files(now, now.files) if now.is_local else now
+
+
+def _read_as(before: Source, now: Source) -> Source:
+    """Return a dataset whose records give the documents that they gave before."""
+    return replace(
+        now,
+        is_chat=before.is_chat,
+        chat_template=before.chat_template,
+        named_tokens=before.named_tokens,
+        added_tokens=before.added_tokens,
+        as_earlier_release=before.as_earlier_release,
+    )
 
 
 def _with_stored_files(before: Source, now: Source, refusal: str, listing: Location) -> tuple[Source, list[str]]:

@@ -18,8 +18,8 @@ from elastic_train.data.files.folder_listing import DataFile, size_text, with_sa
 from elastic_train.data.files.ranges import location_of
 from elastic_train.data.host_cache.corpus import corpus_name, tokenizer_folder
 from elastic_train.data.selection import TEXT_COLUMN, VALIDATION, Selection
-from elastic_train.data.sources import Source, find_training_sources, source_of
-from elastic_train.data.tokenization.tokenizer import Tokenizer, stored_template
+from elastic_train.data.sources import Source, find_training_sources, source_of, with_template
+from elastic_train.data.tokenization.tokenizer import Tokenizer
 from elastic_train.storage.store_path import Location
 
 DATA_FILE = "data.json"
@@ -82,8 +82,7 @@ def pin_data(config: RunConfig) -> RunData:
     shards = -(-training.dataloader.virtual_shards // readers) * readers
 
     def pinned(source: Source) -> Source:
-        template = stored_template(folder) if source.is_chat else ""
-        return replace(pin_source(source), chat_template=template, begins_as_prompts=True)
+        return replace(with_template(pin_source(source), folder), begins_as_prompts=True)
 
     return replace(
         data,
@@ -145,11 +144,15 @@ def describe_source(source: Source) -> str:
     """Describe a dataset: size and ignored files if it is local, the revision if it is on the hub."""
     if source.kind == "hub":
         revision = f"revision {source.key}" if source.key else "whatever revision the hub then has"
-        return f"{source.name} at {revision}, split {source.selection.split or 'train'}"
+        return f"{source.name} at {revision}, split {source.selection.split or 'train'}{_form(source)}"
     count, size = len(source.files), sum(file.size for file in source.files)
     split = f" of the split {source.split}" if source.split else ""
     left_out = f"; not read: {source.left_out}" if source.left_out else ""
-    return f"{count} file{'s' * (count > 1)}{split}, {size_text(size)}{left_out}"
+    return f"{count} file{'s' * (count > 1)}{split}, {size_text(size)}{_form(source)}{left_out}"
+
+
+def _form(source: Source) -> str:
+    return f', as conversations in "{source.selection.column}"' if source.is_chat else ""
 
 
 def to_json(data: RunData) -> str:
@@ -203,5 +206,11 @@ def from_json(content: str) -> RunData:
 
 def _stored_source(stored: dict[str, Any]) -> Source:
     files = tuple(DataFile(*file) for file in stored["files"])
-    source = Source(**{**stored, "files": files, "selection": Selection(**stored.get("selection", {}))})
-    return replace(source, weights=tuple((step, weight) for step, weight in source.weights))
+    selection = Selection(**stored.get("selection", {}))
+    source = Source(**{"as_earlier_release": True, **stored, "files": files, "selection": selection})
+    return replace(
+        source,
+        weights=tuple((step, weight) for step, weight in source.weights),
+        named_tokens=tuple((key, token) for key, token in source.named_tokens),
+        added_tokens=tuple(source.added_tokens),
+    )

@@ -52,7 +52,10 @@ class Selection:
     def lacks_column(self, noun: str, present: Iterable[str]) -> str:
         """Return the error text for a record or table that has other fields than the selected one."""
         others = f" but {names}" if (names := listed(present)) else ""
-        return f'no "{self.column}" {noun}{others}: set {self.key}_column to the one with the text'
+        return (
+            f'no "{self.column}" {noun}{others}: set {self.key}_column to the one with the text, or to those of a '
+            "question and its answer, with a comma between them"
+        )
 
 
 EVERYTHING = Selection()

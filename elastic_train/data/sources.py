@@ -6,28 +6,46 @@ The command line does so before it starts a process, so nothing heavy is importe
 from __future__ import annotations
 
 import difflib
+import json
 import os
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from itertools import islice
 from pathlib import Path
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
+
+import xxhash
 
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.mixture import training_sources
 from elastic_train.config.path_keys import parse_data_url
-from elastic_train.data.files.conversations import CHAT_COLUMN, Column, peek_column, read_conversations
+from elastic_train.data.files.conversations import CHAT_COLUMN
 from elastic_train.data.files.folder_layout import choose_files, refuse_lone_index
 from elastic_train.data.files.folder_listing import DataFile, is_token_file, list_folder, single_file, with_samples
 from elastic_train.data.files.formats import SUFFIXES, TABLES, FileKind, check_encodings, is_binary, kind_of
+from elastic_train.data.files.layouts import Example, contents_of
 from elastic_train.data.files.ranges import location_of
-from elastic_train.data.files.text_json_and_csv import Record, read_csv, read_json, read_text
+from elastic_train.data.files.records import PEEKED_RECORDS, Column, RecordReader, cells_in, choose_column
+from elastic_train.data.files.text_json_and_csv import Cell
 from elastic_train.data.files.token_formats import describe, is_companion
+from elastic_train.data.findings import Finding, Findings
+from elastic_train.data.findings import Kind as FindingKind
 from elastic_train.data.selection import EVERYTHING, TEXT_COLUMN, VALIDATION, Selection, listed
-from elastic_train.data.tokenization.tokenizer import stored_template
+from elastic_train.data.tokenization.tokenizer import (
+    Tokenizer,
+    added_tokens,
+    completed_config,
+    load_tokenizer,
+    special_tokens,
+    stored_template,
+)
 from elastic_train.storage.store_path import Location, StorePath, StoreRefused, is_url, without_secrets
+
+if TYPE_CHECKING:
+    from elastic_train.data.tokenization.renderer import Renderer
 
 Kind = Literal["stdlib", "torchtitan", "hub"] | FileKind
 
@@ -43,6 +61,8 @@ _CHECKED_FILES = 32
 """The quick check opens this many files, spread over the dataset. The conversion reads all."""
 _STORE_SCAN_BYTES = 1 << 25
 """What a search for wrong encodings reads of that many files on a store."""
+SMALL_BYTES = 1 << 24
+"""Up to this much text, a conversation that the template rejects is an error. Of more, some are to be expected."""
 _COMPARED_NAMES = 10_000
 """Of a folder, in the search for a name that was mistyped."""
 
@@ -81,10 +101,18 @@ class Source:
     """Identifies the dataset's documents, once a run has pinned them; see ``run_data``."""
 
     is_chat: bool = False
-    """Whether its documents are conversations. Each is stored as the JSON text of its messages."""
+    """Whether its documents are conversations, or other texts of which only a part counts in the loss."""
 
     chat_template: str = ""
     """Of conversations, once a run has pinned them: the template's source."""
+
+    named_tokens: tuple[tuple[str, str], ...] = ()
+    added_tokens: tuple[str, ...] = ()
+    """Of conversations, likewise: what rendering them needs of the tokenizer (``with_template``)."""
+
+    as_earlier_release: bool = False
+    """Whether it is read as up to release 0.3: one column, whose conversations go to the template unchecked. The
+    holdout then compares the stored texts."""
 
     begins_as_prompts: bool = False
     """Whether a text gets a begin token only if prompts do. In the runs of earlier releases each text gets one."""
@@ -115,6 +143,11 @@ class Source:
         return self.kind == "tokens" or self.kind in SUFFIXES.values()
 
     @property
+    def has_records(self) -> bool:
+        """Return whether its documents are made from records with fields."""
+        return self.kind in (*_WITH_COLUMNS, "hub")
+
+    @property
     def is_on_store(self) -> bool:
         """Return whether its files are on an object store. Ranks then read nothing but their host's cache."""
         return is_url(self.path)
@@ -128,6 +161,27 @@ class Source:
     def paths(self) -> list[Location]:
         """Return where its files are."""
         return [location_of(file.path_in(self.path)) for file in self.files]
+
+    @property
+    def cache_key(self) -> str:
+        """Return what identifies its documents once they are converted, and which of them are copies."""
+        rules = [self.as_earlier_release, self.chat_template, self.named_tokens, self.added_tokens]
+        return f"{self.key}-{xxhash.xxh3_64_hexdigest(json.dumps(rules).encode())}"
+
+    def reader(self) -> RecordReader:
+        """Return a reader for its documents. Conversations need ``with_template`` first."""
+        render = _renderer(self.chat_template, self.named_tokens, self.added_tokens).render if self.renders else None
+        return RecordReader(self.kind, self.selection, is_chat=self.is_chat, render=render)
+
+    @property
+    def renders(self) -> bool:
+        """Return whether its documents are ``Rendered`` ones."""
+        return self.is_chat and not self.as_earlier_release
+
+    @property
+    def encoder_template(self) -> str:
+        """Return the chat template that its ``Encoder`` needs: none if its documents are rendered already."""
+        return self.chat_template if self.as_earlier_release else ""
 
     def without_files(self) -> Source:
         """Return the dataset without the list of its files."""
@@ -153,10 +207,42 @@ def source_of(config: RunConfig, section: str) -> Source:
         # This column was not named, but chosen for its conversations.
         if column.fault:
             raise EnvironmentProblem(
-                f'{source.subject} begins with no valid conversation in "{CHAT_COLUMN}". In its first record, '
-                f'{column.fault}; or set {source.selection.key}_column = "{CHAT_COLUMN}" to train on plain text'
+                f'{source.subject} begins with no valid conversation in "{column.name}". In its first record, '
+                f'{column.fault}; or set {source.selection.key}_column = "{column.name}" to train on plain text'
             )
     return source
+
+
+def with_template(source: Source, tokenizer: Path) -> Source:
+    """Return a dataset with what its conversations need of the tokenizer in a folder. It keeps a template that it has.
+
+    Raises:
+        EnvironmentProblem: the tokenizer cannot be read, or its template does not compile.
+    """
+    if not source.renders or source.named_tokens:
+        return source
+    Tokenizer.read(tokenizer)
+    source = replace(
+        source,
+        chat_template=source.chat_template or stored_template(tokenizer),
+        named_tokens=tuple(special_tokens(completed_config(tokenizer)).items()),
+        added_tokens=tuple(added_tokens(load_tokenizer(tokenizer))),
+    )
+    try:
+        source.reader()
+    except ValueError as error:
+        raise EnvironmentProblem(
+            f"in {tokenizer}, {error}: repair it, or write another one to {tokenizer / 'chat_template.jinja'}"
+        ) from error
+    return source
+
+
+@lru_cache(maxsize=4)
+def _renderer(template: str, named: tuple[tuple[str, str], ...], added: tuple[str, ...]) -> Renderer:
+    # Only conversations need Jinja.
+    from elastic_train.data.tokenization.renderer import Renderer
+
+    return Renderer(template, dict(named), added)
 
 
 def _lacks_template(hf_assets_path: str) -> bool:
@@ -166,17 +252,41 @@ def _lacks_template(hf_assets_path: str) -> bool:
 
 
 def _column_of(source: Source) -> Column:
-    if source.kind in _WITH_COLUMNS:
-        return peek_column(spread_files(source, _CHECKED_FILES), source.kind, source.selection)
-    # The hub's records are not read before the start, so its conversations may be strings.
-    return Column("strings" if source.kind == "hub" and source.selection.column == CHAT_COLUMN else "text")
+    selected = source.selection.column
+    if not source.has_records:
+        return Column(selected, "text")
+    if source.kind == "hub" and not hub_cells(source):
+        # Only the name can tell. Its conversations may be strings.
+        return Column(selected, "strings" if selected == CHAT_COLUMN else "pairs" if "," in selected else "text")
+    records = (record for _, cells in first_cells(source, _CHECKED_FILES) for *_, record in cells)
+    try:
+        return choose_column(records, selected)
+    except ValueError as error:
+        raise EnvironmentProblem(f"{source.subject} {error}") from error
+
+
+def hub_cells(source: Source) -> list[Cell]:
+    """Return the first records of a dataset on the hub; none if the hub does not give them."""
+    # The import takes a second, so do it only for hub datasets.
+    from elastic_train.data.hub import first_records
+
+    records = first_records(source.name, replace(source.selection, section="", column=TEXT_COLUMN))
+    return [("record", number, record) for number, record in enumerate(records, start=1)]
+
+
+def first_cells(source: Source, files: int, records: int = PEEKED_RECORDS) -> Iterator[tuple[Location, Iterator[Cell]]]:
+    """Yield some files of a dataset of records, each with its first records. On the hub, its name stands for them."""
+    if source.kind == "hub":
+        yield Path(source.name), islice(hub_cells(source), records)
+    for path in spread_files(source, files):
+        yield path, islice(cells_in(path, source.kind, source.selection), records)
 
 
 def plain_json_warning(source: Source) -> str:
     """Return a warning if the JSON of conversations is read as plain text; else nothing."""
     if source.is_chat or source.selection.column == TEXT_COLUMN or (column := _column_of(source)).form != "strings":
         return ""
-    if source.kind == "hub":
+    if source.kind == "hub" and not hub_cells(source):
         return (
             f'{source.subject} is read as plain text, which fails if its column "{CHAT_COLUMN}" has lists: '
             "conversations need a chat template, so set model.hf_assets_path to the tokenizer of a chat model"
@@ -190,7 +300,7 @@ def plain_json_warning(source: Source) -> str:
 
 
 def find_source(dataset: str, dataset_path: str, selection: Selection = EVERYTHING) -> Source:
-    """Find a dataset; looks at names, and at the first records for whether it holds conversations.
+    """Find a dataset; looks at names, and at the first records for which of their fields to read.
 
     Raises:
         EnvironmentProblem: nothing is there that can be read, or the selection does not apply to it.
@@ -221,9 +331,9 @@ def find_source(dataset: str, dataset_path: str, selection: Selection = EVERYTHI
             refuse_lone_index(Path(f"{path}.idx"), subject)
         if not _may_be_on_hub(dataset):
             raise EnvironmentProblem(_unknown_dataset_message(dataset, key))
-        source = Source(kind="hub", name=dataset, selection=selection, is_chat=selection.column == CHAT_COLUMN)
+        source = Source(kind="hub", name=dataset, selection=selection)
     _check_selection(source)
-    return _with_column(source) if source.kind in _WITH_COLUMNS else source
+    return _with_column(source)
 
 
 def listed_files(source: Source) -> dict[str, DataFile]:
@@ -282,6 +392,30 @@ def check_source(source: Source) -> None:
         raise EnvironmentProblem(f"{source.subject} holds nothing: its files are empty")
 
 
+def refuse_unusable(source: Source, findings: Findings, documents: int, *, tolerates: bool) -> None:
+    """Raise ``EnvironmentProblem`` if these conversations gave no document, or else if the template rejects one.
+
+    Args:
+        tolerates: whether rejected ones are only left out, if there are others.
+    """
+    if (rejected := findings.counts.get(FindingKind.REJECTED)) and not (tolerates and documents):
+        if not source.chat_template.strip():
+            raise EnvironmentProblem(
+                f"{source.selection.key}: conversations need a chat template, but the tokenizer has no default one: "
+                "set model.hf_assets_path to the tokenizer of a chat model, or to a folder with a chat_template.jinja "
+                "beside the tokenizer"
+            )
+        raise EnvironmentProblem(
+            f"{source.selection.key}: {rejected.first}: {rejected.details[0]}; change the record, or the chat template"
+        )
+    if source.renders and findings.records and not documents:
+        causes = findings.notes(but=FindingKind.NO_ANSWER)
+        raise EnvironmentProblem(
+            f"{source.selection.key}: only the assistant's tokens count in the loss, and the {findings.records:,} "
+            f"records that were read have none: {'; '.join(causes) or 'check that they have answers'}"
+        )
+
+
 def check_all_encodings(source: Source, at_least: int = 1) -> None:
     """Raise ``EnvironmentProblem`` if ``at_least`` files of a dataset are not Unicode text, and list them."""
     if source.kind in (*TABLES, "tokens"):
@@ -303,13 +437,6 @@ def name_bad_encodings(source: Source) -> Iterator[None]:
         raise
 
 
-def read_records(path: Location, kind: str, selection: Selection) -> Iterator[Record]:
-    """Yield the documents of a text, JSON or CSV file."""
-    if kind == "text":
-        return read_text(path)
-    return read_json(path, selection) if kind == "json" else read_csv(path, selection)
-
-
 def spread_files(source: Source, count: int) -> list[Location]:
     """Return up to ``count`` files that are not empty, from the first to the last."""
     files = [file for file in source.files if file.size]
@@ -319,34 +446,29 @@ def spread_files(source: Source, count: int) -> list[Location]:
 
 
 def first_texts(source: Source, path: Location, count: int) -> list[str]:
-    """Return the first documents of a file."""
-    return list(islice(texts_in(source, path, count), count))
+    """Return the first documents of a file. Of conversations these are the texts of their messages, in lines."""
+
+    def contents(example: Example, found: list[Finding]) -> str:
+        return "" if any(kind == FindingKind.NO_CONVERSATION for kind, _ in found) else "\n".join(contents_of(example))
+
+    reader = RecordReader(source.kind, source.selection, is_chat=source.is_chat, render=contents)
+    return list(islice(texts_in(source.reader() if source.as_earlier_release else reader, path, count), count))
 
 
-def texts_in(source: Source, path: Location, rows: int) -> Iterator[str]:
-    """Yield the documents of a file. A table is read ``rows`` at a time."""
+def texts_in(reader: RecordReader, path: Location, rows: int) -> Iterator[str]:
+    """Yield the documents of a file. A table of texts is read ``rows`` at a time."""
     try:
-        if source.is_chat or source.kind not in TABLES:
-            read = read_conversations if source.is_chat else read_records
-            yield from (text for _, text in read(path, source.kind, source.selection))
-            return
-        # The import takes a quarter of a second, so do it only for tables.
-        from elastic_train.data.files.parquet_and_arrow import read_table
-
-        for texts, _ in read_table(path, source.kind, source.selection, rows):
-            yield from texts.to_pylist()
+        yield from (text for _, text in reader.documents(path, rows=rows))
     except OSError as error:
         raise EnvironmentProblem(f"{path} cannot be read: {error.strerror or error}") from error
 
 
 def _with_column(source: Source) -> Source:
-    """Return a dataset of records with the column that is read, and whether that holds conversations."""
-    column = _column_of(source)
-    if column.form == "unreadable" and source.selection.column == TEXT_COLUMN:
-        messages = replace(source, selection=replace(source.selection, column=CHAT_COLUMN), is_chat=True)
-        if _column_of(messages).form in ("lists", "strings"):
-            return messages
-    return replace(source, is_chat=column.form in ("lists", "strings") and not column.fault)
+    """Return a dataset with the fields that are read, and whether they hold conversations."""
+    name, form, fault = _column_of(source)
+    # A column that was chosen for its conversations must have valid ones, which ``source_of`` checks.
+    is_chat = form not in ("unreadable", "text") and (not fault or name != source.selection.column)
+    return replace(source, selection=replace(source.selection, column=name), is_chat=is_chat)
 
 
 def _check_selection(source: Source) -> None:

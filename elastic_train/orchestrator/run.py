@@ -17,7 +17,7 @@ from elastic_train.clock import SystemClock
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.parallelism import machine_problem
 from elastic_train.data.host_cache.corpus import tokenizer_folder
-from elastic_train.data.host_cache.preparation import mended_notes, prepare
+from elastic_train.data.host_cache.preparation import prepare
 from elastic_train.data.input_checks import check_inputs, check_tokens, has_nothing_to_evaluate
 from elastic_train.data.resumed_data import resume_data
 from elastic_train.data.run_data import DATA_FILE, RunData, data_notes, pin_data, to_json
@@ -121,7 +121,7 @@ def _check_and_run(
     job: JobRecord | None,
     code: bytes,
 ) -> RunResult:
-    notes = (*notes, *check_inputs(config, resumes=resume is not None))
+    notes = (*notes, *check_inputs(config, resumes=resume is not None, previews=False))
     _check_accelerators(config)
     check_scheduler(config)
     _check_tls(config)
@@ -266,11 +266,10 @@ def _prepare_data(
     data, notes = pin_data(config), list[str]()
     if checkpoint is not None:
         data, notes = resume_data(config, data, checkpoint.path, checkpoint.info.origin)
-        notes += [note for source in data.sources for note in check_tokens(config, source)]
+        notes += [note for source in data.sources for note in check_tokens(config, source, previews=False)]
     notes = [*data_notes(data), *notes]
     if config.scheduler.is_on_this_machine:
         prepare(data, progress)
-        notes += mended_notes(data)
     return data, notes
 
 

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import logging
+
+from elastic_train.data.host_cache.preparation import record_notes
 from elastic_train.data.loader import ElasticDataLoader
 from elastic_train.data.mixing import epochs_note, names_of, tokens_to_come
 from elastic_train.data.shards.opening import holdout_of
 from elastic_train.events import EventWriter
 from elastic_train.replica.rank_context import RankContext
+
+logger = logging.getLogger(__name__)
 
 
 class DataEvents:
@@ -22,7 +27,7 @@ class DataEvents:
             self._loader.on_repeat = lambda source: events.emit("data_repeats", source=self._names[source])
 
     def log_plan(self) -> None:
-        """Log what is held out, and the epochs that the run will make. The loader must be at its first positions."""
+        """Log what is held out, the epochs to come, and the notes on the records. Call it before the first sample."""
         context, sources = self._context, self._loader.sources
         config, first = context.config, context.schedule.first
         to_come = tokens_to_come(config, sources, context.schedule.start(first))
@@ -32,6 +37,10 @@ class DataEvents:
                 context.sync_events.note_once(holdout, first, holdout)
             epochs = epochs_note(name, tokens, progress.epoch_tokens, progress.tokens)
             context.sync_events.note_once(epochs, first, epochs)
+        # Only a host that has converted the data has seen all of it.
+        data = context.incarnation.data
+        for note in () if data is None else record_notes(data, logger.info):
+            context.sync_events.note_once(note, first, note)
         self.log_progress(first)
 
     def log_progress(self, outer_step: int) -> None:

@@ -16,7 +16,7 @@ import s3fs
 
 from elastic_train.cli import main
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, TrainingConfig
-from elastic_train.data import size_estimate
+from elastic_train.data import preview, size_estimate
 from elastic_train.data.host_cache import arrow_conversion, conversion_worker, token_copies
 from elastic_train.data.host_cache.preparation import ensure_token_list, prepare
 from elastic_train.data.input_checks import check_inputs
@@ -191,7 +191,7 @@ def test_a_url_of_c4_is_read_as_a_folder_of_its_english_files(copies):
 @pytest.mark.parametrize("write", [write_arrow_files, write_parquet_files, write_json_files])
 def test_the_dry_run_estimates_large_files_from_their_beginnings(write, copies, tokenizer, monkeypatch):
     copies.fill(write)
-    monkeypatch.setattr(size_estimate, "_READ_BYTES", 15_000)
+    monkeypatch.setattr(preview, "_READ_BYTES", 15_000)
     encoder = size_estimate.Encoder.load(tokenizer)
     on_disk, on_store = (
         size_estimate.estimated_tokens(find_source(str(dataset), ""), encoder, 32)

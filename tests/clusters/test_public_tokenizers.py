@@ -9,8 +9,8 @@ from torchtitan.components.tokenizer import HuggingFaceTokenizer
 from transformers import AutoTokenizer
 
 from elastic_train.data.host_cache.preparation import ensure_tokenizer
-from elastic_train.data.tokenization.encoder import Encoder, chat_template_of
-from elastic_train.data.tokenization.tokenizer import Tokenizer, copy_tokenizer, export_tokenizer
+from elastic_train.data.tokenization.encoder import Encoder
+from elastic_train.data.tokenization.tokenizer import Tokenizer, copy_tokenizer, export_tokenizer, stored_template
 from tests.support.chat_templates import CONVERSATIONS, chat, expected
 from tests.support.skipping import skip_outside_ci
 
@@ -49,7 +49,7 @@ def test_conversations_of_smollm2_get_the_ids_and_masks_of_transformers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     public, out = prepare(SMOLLM2, tmp_path, monkeypatch)
-    template = chat_template_of(public)
+    template = stored_template(public)
     assert TURN in template
     tagged = template.replace(TURN, TAGGED_TURN)
     usual = list(CONVERSATIONS.values())

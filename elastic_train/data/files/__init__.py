@@ -6,7 +6,9 @@
 - ``ranges``: reads byte ranges of files, and many files in parallel
 - ``text_json_and_csv``: reads text, JSON and CSV files
 - ``parquet_and_arrow``: reads Parquet and Arrow files; apart, since pyarrow is slow to import
-- ``conversations``: reads conversations, and gives each one stored form
+- ``conversations``: parses a list of messages
+- ``layouts``: what the fields of a record for fine-tuning mean
+- ``records``: chooses the fields to read, and turns records into documents
 - ``token_formats``: finds the ids in files of tokens, by header, index, metadata or content
 - ``token_files``: reads those ids, by memory map
 """

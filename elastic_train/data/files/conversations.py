@@ -1,6 +1,6 @@
-"""Finds and reads the conversations in JSON, CSV, Parquet and Arrow files.
+"""Parses a list of messages, as people and tools write it.
 
-Each becomes one JSON text that is the same whatever format it came from. A hash of that text decides what is held out,
+Runs of earlier releases store each conversation as its ``stored_form``. A hash of that text decides what is held out,
 so the form must not change.
 """
 
@@ -8,16 +8,8 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
-from itertools import chain, islice
-from typing import Any, Literal, NamedTuple
-
-from elastic_train.config import EnvironmentProblem
-from elastic_train.data.files.formats import TABLES
-from elastic_train.data.files.text_json_and_csv import Cell, Record, json_cells, read_csv
-from elastic_train.data.selection import TEXT_COLUMN, Selection
-from elastic_train.storage.store_path import Location
+from collections.abc import Callable
+from typing import Any
 
 CHAT_COLUMN = "messages"
 
@@ -26,30 +18,21 @@ ROLES = frozenset({"system", "developer", "user", "assistant", "tool"})
 _ROLES = {role: role for role in ROLES}
 _ROLES |= {"human": "user", "gpt": "assistant", "observation": "tool"}
 """With ShareGPT's names. An answer under another spelling would silently not count in the loss."""
-_BEGINS = re.compile(r"""\s*\[\s*\{.*?["'](?:role|from)["']\s*:""", re.DOTALL)
+BEGINNING = re.compile(r"""(?s)^\s*\[\s*\{.*?["'](?:role|from)["']\s*:""")
 """Also matches what Python prints for such a list, so that its refusal names the cause."""
-
-_ROWS = 256
-"""Of a table, at a time."""
-_PEEKED_RECORDS = 16
-_NOTHING: tuple[object, ...] = (None, "", [], "[]")
+NOTHING: tuple[object, ...] = (None, "", [], "[]")
+"""The values of an empty field."""
 
 
-class Column(NamedTuple):
-    """What the first records of a dataset have in the selected column."""
-
-    form: Literal["unreadable", "text", "lists", "strings"]
-    """The last two are conversations: lists of messages, or the JSON of such lists."""
-    fault: str = ""
-    """Of strings that only look like conversations: why the first is none. Empty if any of them is one."""
-
-
-def messages_of(value: Any) -> list[dict[str, Any]]:
+def messages_of(value: Any, tidy: Callable[[Any], Any] | None = None) -> list[dict[str, Any]]:
     """Return the messages of a conversation: a list of them, or the JSON of one.
 
     A message begins with ``role`` and ``content``, which is a text. Its other fields follow by name. Within them the
-    order of keys stays, as chat templates print it. Fields that are null are dropped at any depth, because a table
-    gives each object the fields of all others.
+    order of keys stays, as chat templates print it.
+
+    Args:
+        tidy: returns a copy of a message without the fields that are null. By default they are dropped at any depth,
+            as in earlier releases.
 
     Raises:
         ValueError: it is no conversation; the message says why, and what to do.
@@ -60,7 +43,7 @@ def messages_of(value: Any) -> list[dict[str, Any]]:
             raise ValueError(f"the conversation is not a list but {_type_of(messages)}: {_FORM}")
         if not messages:
             raise ValueError("the conversation has no messages: remove it")
-        return [_message(message, f"message {number}") for number, message in enumerate(messages, start=1)]
+        return [_message(item, f"message {number}", tidy or _plain) for number, item in enumerate(messages, start=1)]
     except RecursionError as error:
         raise ValueError("the conversation is nested too deeply: remove it") from error
 
@@ -83,9 +66,9 @@ def _parsed(text: str) -> Any:
         raise ValueError(f"the conversation is a text, but not JSON ({reason}): write it with json.dumps") from error
 
 
-def _message(value: Any, name: str) -> dict[str, Any]:
+def _message(value: Any, name: str, tidy: Callable[[Any], Any]) -> dict[str, Any]:
     # datasets stores messages with fields of varying types as JSON.
-    fields = _plain(_parsed(value) if isinstance(value, str) and value.startswith("{") else value)
+    fields = tidy(_parsed(value) if isinstance(value, str) and value.startswith("{") else value)
     if not isinstance(fields, dict):
         raise ValueError(f"{name} is not an object but {_type_of(fields)}: {_FORM}")
     if "role" not in fields and isinstance(fields.get("from"), str):
@@ -133,32 +116,9 @@ def _type_of(value: Any) -> str:
     return "null" if value is None else type(value).__name__
 
 
-def peek_column(paths: Sequence[Location], kind: str, selection: Selection) -> Column:
-    """Return what the selected column holds, by its first records."""
-    cells = (cell for path in paths for cell in islice(_cells(path, kind, selection), _PEEKED_RECORDS))
-    values = (value for _, _, value in cells if value not in _NOTHING)
-    try:
-        first = next(values, None)
-        if isinstance(first, list) and (selection.column == CHAT_COLUMN or any(isinstance(one, dict) for one in first)):
-            return Column("lists")
-        # A string in the column "text" is a text, whatever it quotes.
-        if not isinstance(first, str) or selection.column == TEXT_COLUMN:
-            return Column("text")
-        peeked: list[Any] = [first]
-        with suppress(EnvironmentProblem, OSError):
-            peeked += islice(values, _PEEKED_RECORDS - 1)
-        # The majority decides. One bad record must not turn conversations into text, on which the loss has no mask.
-        # And prose may quote a conversation.
-        if 2 * sum(map(_looks_like_conversation, peeked)) <= len(peeked):
-            return Column("text")
-        return Column("strings", fault_of(first) if all(map(fault_of, chain(peeked, values))) else "")
-    except (EnvironmentProblem, OSError):
-        # Reading the records reports the cause.
-        return Column("unreadable")
-
-
-def _looks_like_conversation(value: Any) -> bool:
-    return (isinstance(value, str) and bool(_BEGINS.match(value))) or not fault_of(value)
+def looks_like_conversation(value: Any) -> bool:
+    """Return whether a value is meant as a conversation, even if it is no valid one."""
+    return (isinstance(value, str) and bool(BEGINNING.match(value))) or not fault_of(value)
 
 
 def fault_of(value: Any) -> str:
@@ -168,34 +128,3 @@ def fault_of(value: Any) -> str:
     except ValueError as error:
         return str(error)
     return ""
-
-
-def read_conversations(path: Location, kind: str, selection: Selection) -> Iterator[Record]:
-    """Yield the conversations of a file in their stored form. Raises as ``conversations_in`` does."""
-    return conversations_in(path, _cells(path, kind, selection))
-
-
-def conversations_in(path: Location, cells: Iterable[Cell]) -> Iterator[Record]:
-    """Yield the conversations in some records of a file. Records without messages are skipped.
-
-    Raises:
-        EnvironmentProblem: ``stored_form`` refuses a record; the message names it.
-    """
-    for unit, number, value in cells:
-        if value not in _NOTHING:
-            try:
-                yield number, stored_form(value)
-            except ValueError as error:
-                raise EnvironmentProblem(f"{path}, {unit} {number}: {error}") from error
-
-
-def _cells(path: Location, kind: str, selection: Selection) -> Iterator[Cell]:
-    if kind in TABLES:
-        # The import takes a quarter of a second, so do it only for tables.
-        from elastic_train.data.files.parquet_and_arrow import table_values
-
-        values = table_values(path, kind, selection, _ROWS)
-        return (("record", number, value) for number, value in enumerate(values, start=1))
-    if kind == "csv":
-        return (("line", number, text) for number, text in read_csv(path, selection))
-    return json_cells(path, selection)

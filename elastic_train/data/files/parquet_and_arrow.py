@@ -1,10 +1,11 @@
-"""Reads one column of Parquet and Arrow files."""
+"""Reads the texts or the records of Parquet and Arrow files."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import json
+from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -21,16 +22,32 @@ _STRINGS = ("string", "large_string", "string_view", "binary", "large_binary", "
 """Older Parquet writers store strings as binary."""
 
 
-def read_table(path: Location, kind: str, selection: Selection, rows: int) -> Iterator[tuple[pa.Array, int]]:
+class _Batch(NamedTuple):
+    rows: pa.RecordBatch
+    """With only the wanted columns."""
+    names: list[str]
+    """Of all columns."""
+
+
+def read_table(
+    path: Location, kind: str, selection: Selection, rows: int, on_columns: Callable[[list[str]], None]
+) -> Iterator[tuple[pa.Array, int]]:
     """Yield the selected column as valid UTF-8, at most ``rows`` at a time, and how many texts were repaired.
 
     A file without rows may have any columns, as the empty parts of Spark have.
+
+    Args:
+        on_columns: gets the names of all columns.
 
     Raises:
         EnvironmentProblem: the file is damaged, or has no such column of strings.
         OSError: it cannot be read.
     """
-    for texts in _column(path, kind, selection, rows):
+    for batch, names in _batches(path, kind, [selection.column], rows):
+        if names.count(selection.column) != 1:
+            raise EnvironmentProblem(f"{path} has {selection.lacks_column('column', names)}")
+        on_columns(names)
+        texts = batch.column(selection.column)
         if str(texts.type.value_type if pa.types.is_dictionary(texts.type) else texts.type) not in _STRINGS:
             raise EnvironmentProblem(
                 f'{path}: the "{selection.column}" column is not a string but {texts.type}: set {selection.key}_column '
@@ -40,11 +57,41 @@ def read_table(path: Location, kind: str, selection: Selection, rows: int) -> It
             yield _valid(texts)
 
 
-def table_values(path: Location, kind: str, selection: Selection, rows: int) -> Iterator[Any]:
-    """Yield the values of the selected column, whatever its type. Raises as ``read_table`` does."""
-    for values in _column(path, kind, selection, rows):
+def table_records(
+    path: Location, kind: str, wanted: Collection[str], rows: int, *, is_raw: bool
+) -> Iterator[dict[str, Any]]:
+    """Yield the rows as ``records_of`` does, or as pyarrow does. Raises as ``read_table`` does.
+
+    Args:
+        wanted: the columns to read. The others may be images, so each has the value ``...``.
+    """
+    for batch, names in _batches(path, kind, wanted, rows):
+        unread = dict.fromkeys(names, ...)
         with _explain_damage(path, kind):
-            yield from values.to_pylist()
+            yield from (unread | record for record in (batch.to_pylist() if is_raw else records_of(batch)))
+
+
+def records_of(table: pa.Table | pa.RecordBatch) -> list[dict[str, Any]]:
+    """Return the rows of a table in JSON's types, as they were before they came into it."""
+    types = dict(zip(table.schema.names, table.schema.types, strict=True))
+    return [{name: _plain(value, types[name]) for name, value in row.items()} for row in table.to_pylist()]
+
+
+def _plain(value: Any, of_type: pa.DataType) -> Any:
+    if isinstance(value, str):
+        # datasets stores fields of varying types so.
+        return json.loads(value) if isinstance(of_type, pa.JsonType) else value
+    if value is None or isinstance(value, int | float):
+        return value
+    if pa.types.is_map(of_type):
+        return {str(key): _plain(item, of_type.item_type) for key, item in value}
+    if isinstance(value, dict) and pa.types.is_struct(of_type):
+        # A table gives each object the fields of all others, as nulls.
+        return {key: _plain(item, of_type.field(key).type) for key, item in value.items() if item is not None}
+    if isinstance(value, list) and hasattr(of_type, "value_type"):
+        return [_plain(item, of_type.value_type) for item in value]
+    # Tables also have bytes, dates and decimals.
+    return value.decode("utf-8", "replace") if isinstance(value, bytes) else str(value)
 
 
 def parquet_input(path: Location) -> AbstractContextManager[Any]:
@@ -57,23 +104,23 @@ def arrow_input(path: Location) -> pa.NativeFile:
     return pa.PythonFile(path.open("rb"), "r") if isinstance(path, StorePath) else pa.memory_map(str(path))
 
 
-def _column(path: Location, kind: str, selection: Selection, rows: int) -> Iterator[pa.Array]:
+def _batches(path: Location, kind: str, wanted: Collection[str], rows: int) -> Iterator[_Batch]:
     with path.open("rb") as file:
         head = file.read(256)
     if not head:
         return
     refuse_pointer(path, head)
     with _explain_damage(path, kind):
-        for values in _parquet(path, selection, rows) if kind == "parquet" else _arrow(path, selection, head):
-            for start in range(0, len(values), rows):
-                yield values.slice(start, rows)
+        for batch, names in _parquet(path, wanted, rows) if kind == "parquet" else _arrow(path, wanted, head):
+            for start in range(0, len(batch), rows):
+                yield _Batch(batch.slice(start, rows), names)
 
 
 @contextmanager
 def _explain_damage(path: Location, kind: str) -> Iterator[None]:
     try:
         yield
-    except (pa.ArrowException, OSError, UnicodeDecodeError) as error:
+    except (pa.ArrowException, OSError, UnicodeDecodeError, json.JSONDecodeError) as error:
         # pyarrow reports some damage as an OSError without a number.
         if getattr(error, "errno", None):
             raise
@@ -81,16 +128,16 @@ def _explain_damage(path: Location, kind: str) -> Iterator[None]:
         raise EnvironmentProblem(f"{path} cannot be read as {kind.capitalize()} ({reason}): replace it") from error
 
 
-def _parquet(path: Location, selection: Selection, rows: int) -> Iterator[pa.Array]:
+def _parquet(path: Location, wanted: Collection[str], rows: int) -> Iterator[_Batch]:
     # Without a buffer pyarrow reads a whole row group, also for one row.
     with parquet_input(path) as opened, pq.ParquetFile(opened, buffer_size=1 << 20, pre_buffer=False) as file:
         if file.metadata.num_rows:
-            _check_column(path, file.schema_arrow, selection)
-            for batch in file.iter_batches(batch_size=rows, columns=[selection.column]):
-                yield batch.column(0)
+            names = file.schema_arrow.names
+            for batch in file.iter_batches(batch_size=rows, columns=[name for name in names if name in wanted]):
+                yield _Batch(batch, names)
 
 
-def _arrow(path: Location, selection: Selection, head: bytes) -> Iterator[pa.Array]:
+def _arrow(path: Location, wanted: Collection[str], head: bytes) -> Iterator[_Batch]:
     with arrow_input(path) as file:
         if head.startswith(ARROW_FILE):
             reader = pa.ipc.open_file(file)
@@ -98,14 +145,8 @@ def _arrow(path: Location, selection: Selection, head: bytes) -> Iterator[pa.Arr
         else:
             batches = pa.ipc.open_stream(file)
         for batch in batches:
-            if batch.num_rows:
-                _check_column(path, batch.schema, selection)
-                yield batch.column(selection.column)
-
-
-def _check_column(path: Location, schema: pa.Schema, selection: Selection) -> None:
-    if schema.names.count(selection.column) != 1:
-        raise EnvironmentProblem(f"{path} has {selection.lacks_column('column', schema.names)}")
+            names = batch.schema.names
+            yield _Batch(batch.select([index for index, name in enumerate(names) if name in wanted]), names)
 
 
 def _valid(texts: pa.Array) -> tuple[pa.Array, int]:

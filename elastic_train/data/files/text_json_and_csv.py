@@ -1,4 +1,4 @@
-"""Reads documents out of text, JSON and CSV files, one at a time, with errors that name the file and the record.
+"""Reads text files, and the records of JSON and CSV files, with errors that name the file and the record.
 
 ``datasets`` has readers of its own, but its text reader knows only lines, paragraphs or whole files, and its
 JSON reader fails on records that do not all have the same fields.
@@ -10,14 +10,14 @@ import csv
 import io
 import json
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
-from itertools import chain, islice
-from typing import Any
+from itertools import chain, groupby, islice
+from typing import Any, NamedTuple
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data.files.formats import UTF8, format_suffix, open_bytes, open_text, undecodable, without_nul
-from elastic_train.data.selection import EVERYTHING, Selection
+from elastic_train.data.selection import Selection
 from elastic_train.storage.store_path import Location
 
 # Long texts are cut, so that one large file reaches every virtual shard and a restart re-tokenizes little.
@@ -25,8 +25,8 @@ DOCUMENT_CHARS = 32_768
 
 Record = tuple[int, str]
 """A document's number in its file, from 1, and its text. A named tuple would slow the conversion of short records."""
-Cell = tuple[str, int, Any]
-"""What a file's records are called in an error, a record's number, and its value in the selected column."""
+Cell = tuple[str, int, dict[str, Any]]
+"""What a file's records are called in an error, a record's number, and its fields."""
 
 _ARRAY_CHARS = 1 << 20
 """Characters read at a time from a JSON array."""
@@ -77,35 +77,18 @@ def read_text(path: Location, limit: int = DOCUMENT_CHARS) -> Iterator[Record]:
             yield number, without_nul(path, text)
 
 
-def read_json(path: Location, selection: Selection = EVERYTHING) -> Iterator[Record]:
-    """Yield the texts of a JSON file: one object a line, one array of objects, or indented objects in a row.
-
-    A record's number is that of its line, or else its number in the file. A text that is null is empty. Memory is
-    bounded by the longest record.
-    """
-    return texts_of_cells(path, json_cells(path, selection), selection)
-
-
-def texts_of_cells(path: Location, cells: Iterable[Cell], selection: Selection) -> Iterator[Record]:
-    """Yield the texts in some records of a JSON file."""
-    for unit, number, value in cells:
-        if value is not None and not isinstance(value, str):
-            raise EnvironmentProblem(
-                f'{path}, {unit} {number}: "{selection.column}" is not a string but {type(value).__name__}: set '
-                f"{selection.key}_column to a field with text"
-            )
-        yield number, value or ""
-
-
 def json_cells(path: Location, selection: Selection) -> Iterator[Cell]:
-    """Yield the selected field of each record of a JSON file, whatever its type."""
+    """Yield the records of a JSON file: one object a line, one array of objects, or indented objects in a row.
+
+    A record's number is that of its line, or else its number in the file. Memory is bounded by the longest record.
+    """
     return _read_values(path, selection) if spans_lines(path) else json_line_cells(path, selection)
 
 
 def json_line_cells(
     path: Location, selection: Selection, start: int = 0, stop: int | None = None, lines_before: int = 0
 ) -> Iterator[Cell]:
-    """Yield the selected field of the lines between two offsets. These are beginnings of lines in a plain file."""
+    """Yield the records of the lines between two offsets. These are beginnings of lines in a plain file."""
     for number, line in _lines(path, start, stop, lines_before):
         # Old line ends (a carriage return alone) are no ends of lines to the file, but separate records too.
         for part in io.StringIO(line, newline=None) if "\r" in line else (line,):
@@ -231,26 +214,30 @@ def _reason(error: Exception) -> str:
 
 
 def _cell(path: Location, unit: str, number: int, record: Any, selection: Selection) -> Cell:
-    column = selection.column
     if not isinstance(record, dict):
-        fault = f'no "{column}" field, since it is no object; {_LIST_FORMS}'
-    elif column not in record:
-        fault = selection.lacks_column("field", record)
-    else:
-        return unit, number, record[column]
-    raise EnvironmentProblem(f"{path}, {unit} {number}: {fault}")
+        fault = f'no "{selection.column}" field, since it is no object; {_LIST_FORMS}'
+        raise EnvironmentProblem(f"{path}, {unit} {number}: {fault}")
+    return unit, number, record
 
 
-def read_csv(path: Location, selection: Selection = EVERYTHING) -> Iterator[Record]:
-    """Yield the selected column of each row, with the number of the row's first line. Blank rows are skipped."""
+def csv_cells(path: Location, selection: Selection, headers: Sequence[Sequence[str]]) -> Iterator[Cell]:
+    """Yield each row, with the number of its first line. Blank rows are skipped.
+
+    Args:
+        headers: the header names all columns of one of these, in any case. The records spell them as here, and the
+            other columns in lower case.
+    """
     csv.field_size_limit(_FIELD_CHARS)
     with open_text(path) as file:
         lines = (without_nul(path, line) for line in file)
         head = list(islice(lines, _HEADER_LINES))
         if not any(map(str.strip, head)):
             return
-        above, delimiter, names = _header(path, head, selection)
-        column = _column_index(path, names, selection)
+        above, delimiter, names, wanted = _header(path, head, selection, headers)
+        needed = {name: _column_index(path, names, name) for name in wanted}
+        last = max(needed.values())
+        columns = {_folded(name): index for index, name in enumerate(names) if index not in needed.values()} | needed
+        columns.pop("", None)
         body = head[above:]
         is_quoted = True
         if delimiter == "\t":
@@ -268,9 +255,9 @@ def read_csv(path: Location, selection: Selection = EVERYTHING) -> Iterator[Reco
         try:
             for row in rows:
                 if any(map(str.strip, row)) and row != names:
-                    if len(row) <= column or any(map(str.strip, row[len(names) :])):
+                    if len(row) <= last or any(map(str.strip, row[len(names) :])):
                         raise csv.Error(f"the row has {len(row)} fields, and the header {len(names)}")
-                    yield line, row[column]
+                    yield "line", line, {name: row[index] for name, index in columns.items() if index < len(row)}
                 line = above + rows.line_num + 1
         except csv.Error as error:
             raise EnvironmentProblem(
@@ -279,30 +266,46 @@ def read_csv(path: Location, selection: Selection = EVERYTHING) -> Iterator[Reco
             ) from error
 
 
-def _header(path: Location, head: list[str], selection: Selection) -> tuple[int, str, list[str]]:
-    """Find the first line that names the column, in any case. Return its number, its delimiter and its names."""
+class _Header(NamedTuple):
+    line: int
+    delimiter: str
+    names: list[str]
+    wanted: Sequence[str]
+    """Which of the expected headers it is."""
+
+
+def _header(path: Location, head: list[str], selection: Selection, headers: Sequence[Sequence[str]]) -> _Header:
+    """Find the first line that names the columns of one of ``headers``. The first of them is the selected one."""
     declared = _DECLARED.fullmatch(head[0])
     usual = "\t" if format_suffix(path.name) == ".tsv" else ","
-    delimiters = declared[1] if declared else usual + _DELIMITERS
+    splits = [
+        (number, delimiter, next(csv.reader([line], delimiter=delimiter), []))
+        for number, line in enumerate(head, start=1)
+        if not declared or number > 1
+        for delimiter in (declared[1] if declared else usual + _DELIMITERS)
+    ]
+    found = [
+        _Header(number, delimiter if len(names) > 1 or declared or usual == "\t" else _ONE_COLUMN, names, wanted)
+        for wanted in headers
+        for number, delimiter, names in splits
+        if {*map(_folded, wanted)} <= {*map(_folded, names)}
+    ]
+    if found:
+        # A single word may also be a title, or a value. Several columns hardly are.
+        return min(found, key=lambda header: (len(header.wanted) == 1 and header.wanted != headers[0], header.line))
     seen: list[str] = []
-    for number, line in enumerate(head, start=1):
-        if declared and number == 1:
-            continue
-        splits = {delimiter: next(csv.reader([line], delimiter=delimiter), []) for delimiter in delimiters}
-        for delimiter, names in splits.items():
-            if _folded(selection.column) in map(_folded, names):
-                return number, delimiter if len(names) > 1 or declared or usual == "\t" else _ONE_COLUMN, names
+    for _, of_line in groupby(splits, key=lambda split: split[0]):
         if len(seen) < 2:
-            seen = max(seen, *([name.strip() for name in names if name.strip()] for names in splits.values()), key=len)
+            seen = max(seen, *([name.strip() for name in names if name.strip()] for *_, names in of_line), key=len)
     raise EnvironmentProblem(f"{path} has {selection.lacks_column('column', seen)}; a header row must name it")
 
 
-def _column_index(path: Location, names: list[str], selection: Selection) -> int:
-    """Return the index of the column. Its exact name wins over one in another case."""
-    exact = [index for index, name in enumerate(names) if name == selection.column]
-    indices = exact or [index for index, name in enumerate(names) if _folded(name) == _folded(selection.column)]
+def _column_index(path: Location, names: list[str], column: str) -> int:
+    """Return the index of a column. Its exact name wins over one in another case."""
+    exact = [index for index, name in enumerate(names) if name == column]
+    indices = exact or [index for index, name in enumerate(names) if _folded(name) == _folded(column)]
     if len(indices) > 1:
-        raise EnvironmentProblem(f'{path} has {len(indices)} columns "{selection.column}": rename all but one')
+        raise EnvironmentProblem(f'{path} has {len(indices)} columns "{column}": rename all but one')
     return indices[0]
 
 

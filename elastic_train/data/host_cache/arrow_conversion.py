@@ -28,9 +28,10 @@ from elastic_train.data.files.folder_listing import DataFile, join_path, single_
 from elastic_train.data.files.formats import is_plain
 from elastic_train.data.files.ranges import location_of, map_in_parallel, report_waits
 from elastic_train.data.files.text_json_and_csv import spans_lines
+from elastic_train.data.findings import Findings
 from elastic_train.data.host_cache.folder import Progress, cache_folder, explain_cache_errors, hold_lock
 from elastic_train.data.run_data import pin_source
-from elastic_train.data.sources import Source, find_files, find_source, name_bad_encodings
+from elastic_train.data.sources import SMALL_BYTES, Source, find_files, find_source, name_bad_encodings, refuse_unusable
 from elastic_train.helper_process import Helper
 from elastic_train.machine_limits import usable_cores
 from elastic_train.storage.atomic_file import flush, write_atomically
@@ -40,7 +41,7 @@ if TYPE_CHECKING:
     from elastic_train.data.host_cache.conversion_worker import ConversionPart
 
 # Part of the folders' names. Raise it when the written files change.
-FORMAT_VERSION = 2
+FORMAT_VERSION = 3
 
 _PART_BYTES = 1 << 28
 """Most source bytes per part. An interruption loses one part per core. Opening a part takes half a millisecond."""
@@ -62,6 +63,7 @@ class Prepared:
     documents: int
     mended: int
     """Characters that UTF-8 cannot hold and that were replaced."""
+    findings: Findings
 
 
 def ensure_prepared(source: Source, progress: Progress) -> Prepared:
@@ -82,6 +84,7 @@ def ensure_prepared(source: Source, progress: Progress) -> Prepared:
         files=tuple(join_path(source.path, name) for name in index["files"]),
         documents=index["documents"],
         mended=index["mended"],
+        findings=Findings.from_json(index["findings"]),
     )
 
 
@@ -105,7 +108,9 @@ class _Preparation:
         open_parts = [number for number, result in enumerate(results) if result is None]
         done = self._total - sum(parts[number].size for number in open_parts)
         conversion = _convert_parts(
-            {number: (parts[number], self._target(number)) for number in open_parts}, self._unthrottled_progress
+            self._source.without_files(),
+            {number: (parts[number], self._target(number)) for number in open_parts},
+            self._unthrottled_progress,
         )
         with name_bad_encodings(self._source), contextlib.closing(conversion):
             for number, result in conversion:
@@ -124,6 +129,11 @@ class _Preparation:
             check_files(self._source)
         finished = [result for result in results if result is not None]
         documents = sum(result["documents"] for result in finished)
+        findings = Findings()
+        for result in finished:
+            findings.merge(Findings.from_json(result["findings"]))
+        is_small = sum(result["text_bytes"] for result in finished) <= SMALL_BYTES
+        refuse_unusable(self._source, findings, documents, tolerates=not is_small)
         if not documents:
             raise EnvironmentProblem(f"no documents in {self._source.path}: add some")
         if not any(result["text_bytes"] for result in finished):
@@ -137,6 +147,7 @@ class _Preparation:
             "parts": [self._target(number).name for number, result in enumerate(finished) if result["documents"]],
             "documents": documents,
             "mended": sum(result["mended"] for result in finished),
+            "findings": findings.to_json(),
         }
         write_atomically(self._staging / _INDEX, json.dumps(index).encode())
         flush(self._staging / _INDEX)
@@ -156,15 +167,7 @@ class _Preparation:
         # The data may have moved since, with its times.
         paths = [file.path_in(self._source.path) for file in self._source.files]
         plan = [ConversionPart(**part) for part in json.loads(stored.read_text(encoding="utf-8"))]
-        selection = self._source.selection
-        settings: dict[str, Any] = {
-            "column": selection.column,
-            "section": selection.section,
-            "is_chat": self._source.is_chat,
-        }
-        return [
-            replace(part, paths=tuple(paths[part.first : part.first + len(part.paths)]), **settings) for part in plan
-        ]
+        return [replace(part, paths=tuple(paths[part.first : part.first + len(part.paths)])) for part in plan]
 
     def _parts(self) -> Iterator[ConversionPart]:
         from elastic_train.data.host_cache.conversion_worker import ConversionPart
@@ -180,7 +183,7 @@ class _Preparation:
                 and _has_lines(Path(path))
             )
             if small and (is_divided or size + file.size > self._part_size):
-                yield ConversionPart(kind=kind, first=first, paths=tuple(small), size=size)
+                yield ConversionPart(first=first, paths=tuple(small), size=size)
                 small, size = [], 0
             if is_divided:
                 yield from self._lines_of(number, Path(path), file.size)
@@ -190,7 +193,7 @@ class _Preparation:
             small.append(path)
             size += file.size
         if small:
-            yield ConversionPart(kind=kind, first=first, paths=tuple(small), size=size)
+            yield ConversionPart(first=first, paths=tuple(small), size=size)
 
     def _lines_of(self, number: int, path: Path, size: int) -> Iterator[ConversionPart]:
         from elastic_train.data.host_cache.conversion_worker import ConversionPart
@@ -210,7 +213,6 @@ class _Preparation:
                     # The file has shrunk. The next check_files reports it.
                     return
                 yield ConversionPart(
-                    kind=self._source.kind,
                     first=number,
                     paths=(str(path),),
                     size=stop - start,
@@ -223,7 +225,7 @@ class _Preparation:
     def _target(self, number: int) -> Path:
         return self._staging / f"{number:06}.arrow"
 
-    def _result_of(self, number: int) -> dict[str, int] | None:
+    def _result_of(self, number: int) -> dict[str, Any] | None:
         """Return the stored result of a finished part, or None."""
         try:
             return dict(json.loads(self._target(number).with_suffix(".json").read_text(encoding="utf-8")))
@@ -274,7 +276,7 @@ class ThrottledProgress:
 
 
 def _convert_parts(
-    parts: dict[int, tuple[ConversionPart, Path]], progress: Progress
+    source: Source, parts: dict[int, tuple[ConversionPart, Path]], progress: Progress
 ) -> Generator[tuple[int, dict[str, Any]]]:
     """Convert parts in worker processes on all cores, and yield the results as they complete.
 
@@ -287,7 +289,7 @@ def _convert_parts(
     count = min(len(parts), usable_cores())
     if count <= 1:
         for number, (part, target) in parts.items():
-            yield number, asdict(convert(part, target))
+            yield number, asdict(convert(source, part, target))
         return
     idle = SimpleQueue[Helper]()
 
@@ -295,7 +297,7 @@ def _convert_parts(
         worker = idle.get()
         try:
             worker.purpose = f"converts {part.paths[0]}"
-            result = worker.call(part, target, progress=progress)
+            result = worker.call(source, part, target, progress=progress)
         finally:
             idle.put(worker)
         if isinstance(result, OSError):
@@ -321,7 +323,7 @@ def _has_lines(path: Path) -> bool:
 
 
 def _cache_entry(source: Source) -> Path:
-    return cache_folder() / "data" / f"{source.key}-{FORMAT_VERSION}"
+    return cache_folder() / "data" / f"{source.cache_key}-{FORMAT_VERSION}"
 
 
 @contextlib.contextmanager

@@ -6,18 +6,18 @@ import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.data.files.conversations import conversations_in, read_conversations
 from elastic_train.data.files.formats import TABLES
-from elastic_train.data.files.parquet_and_arrow import read_table
 from elastic_train.data.files.ranges import location_of, report_waits
-from elastic_train.data.files.text_json_and_csv import Record, json_line_cells, texts_of_cells
-from elastic_train.data.selection import TEXT_COLUMN, Selection
-from elastic_train.data.sources import read_records
+from elastic_train.data.files.records import RecordReader
+from elastic_train.data.files.text_json_and_csv import json_line_cells
+from elastic_train.data.selection import TEXT_COLUMN
+from elastic_train.data.sources import Source
 from elastic_train.helper_process import Parent
 from elastic_train.storage.atomic_file import flush
 from elastic_train.storage.store_path import Location
@@ -39,7 +39,6 @@ _SURROGATE = re.compile("[\ud800-\udfff]")
 class ConversionPart:
     """A unit of conversion: several files, or a range of lines of a large one."""
 
-    kind: str
     first: int
     """Number of the first file."""
     paths: tuple[str, ...]
@@ -49,15 +48,6 @@ class ConversionPart:
     stop: int | None = None
     """Where its lines begin and end, if it is JSON Lines of one file; None: at the end of the file."""
     lines_before: int = 0
-    column: str = TEXT_COLUMN
-    section: str = "training"
-    is_chat: bool = False
-    """Whether the column holds conversations. Each is stored as the JSON text of its messages."""
-
-    @property
-    def selection(self) -> Selection:
-        """Return the column to read, and the section that errors name."""
-        return Selection(section=self.section, column=self.column)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,9 +58,11 @@ class Converted:
     text_bytes: int
     mended: int
     """Characters, or in tables texts, that no UTF-8 can hold and that were replaced."""
+    findings: dict[str, Any]
+    """From ``Findings.to_json``."""
 
 
-def convert(part: ConversionPart, target: Path) -> Converted:
+def convert(source: Source, part: ConversionPart, target: Path) -> Converted:
     """Write the documents of a part to an Arrow stream.
 
     Raises:
@@ -78,20 +70,22 @@ def convert(part: ConversionPart, target: Path) -> Converted:
         OSError: a file cannot be read, or the target cannot be written.
     """
     documents = text_bytes = mended = 0
-    batches = _table_batches if part.kind in TABLES and not part.is_chat else _text_batches
+    reader = source.reader()
+    is_table = source.kind in TABLES and not source.is_chat
+    batches = _table_batches(reader, part) if is_table else _text_batches(part, _documents(source, reader, part))
     with pa.OSFile(str(target), "wb") as file, pa.ipc.new_stream(file, SCHEMA) as stream:
-        for batch, replaced in batches(part):
+        for batch, replaced in batches:
             stream.write_batch(batch)
             documents += batch.num_rows
             text_bytes += pc.sum(pc.binary_length(batch.column(0))).as_py()
             mended += replaced
     flush(target)
-    return Converted(documents=documents, text_bytes=text_bytes, mended=mended)
+    return Converted(documents=documents, text_bytes=text_bytes, mended=mended, findings=reader.findings.to_json())
 
 
-def _text_batches(part: ConversionPart) -> Iterator[tuple[pa.RecordBatch, int]]:
+def _text_batches(part: ConversionPart, documents: Iterable[_Document]) -> Iterator[tuple[pa.RecordBatch, int]]:
     """Put the documents of many small files into one batch: each costs time again whenever the dataset is opened."""
-    for group in _grouped(_documents(part)):
+    for group in _grouped(documents):
         files, numbers, texts = zip(*group, strict=True)
         mended = 0
         try:
@@ -110,17 +104,12 @@ def _text_batches(part: ConversionPart) -> Iterator[tuple[pa.RecordBatch, int]]:
         )
 
 
-def _documents(part: ConversionPart) -> Iterator[_Document]:
+def _documents(source: Source, reader: RecordReader, part: ConversionPart) -> Iterator[_Document]:
     for file, path in enumerate(map(location_of, part.paths), start=part.first):
-        for number, text in _records(part, path):
+        is_range = part.start or part.stop is not None
+        cells = json_line_cells(path, source.selection, part.start, part.stop, part.lines_before) if is_range else None
+        for number, text in reader.documents(path, cells):
             yield file, number, text
-
-
-def _records(part: ConversionPart, path: Location) -> Iterator[Record]:
-    if part.start or part.stop is not None:
-        cells = json_line_cells(path, part.selection, part.start, part.stop, part.lines_before)
-        return conversations_in(path, cells) if part.is_chat else texts_of_cells(path, cells, part.selection)
-    return (read_conversations if part.is_chat else read_records)(path, part.kind, part.selection)
 
 
 def _grouped(documents: Iterable[_Document]) -> Iterator[list[_Document]]:
@@ -138,10 +127,10 @@ def _grouped(documents: Iterable[_Document]) -> Iterator[list[_Document]]:
         yield group
 
 
-def _table_batches(part: ConversionPart) -> Iterator[tuple[pa.RecordBatch, int]]:
+def _table_batches(reader: RecordReader, part: ConversionPart) -> Iterator[tuple[pa.RecordBatch, int]]:
     for file, path in enumerate(map(location_of, part.paths), start=part.first):
         record = 1
-        for texts, mended in read_table(path, part.kind, part.selection, _BATCH_ROWS):
+        for texts, mended in reader.text_batches(path, _BATCH_ROWS):
             for index, piece in enumerate(_within_limit(texts)):
                 if not len(piece):
                     raise _too_long(path, record)
@@ -167,10 +156,10 @@ def _too_long(path: Location, record: int) -> EnvironmentProblem:
     return EnvironmentProblem(f"{path}, record {record} has a text of 2 GiB or more: divide it")
 
 
-def convert_in_helper(parent: Parent, part: ConversionPart, target: Path) -> Converted | OSError:
+def convert_in_helper(parent: Parent, source: Source, part: ConversionPart, target: Path) -> Converted | OSError:
     """As ``convert``, but an OSError is returned: its number and file tell the parent whether the cache is at fault."""
     try:
         with report_waits(parent.report):
-            return convert(part, target)
+            return convert(source, part, target)
     except OSError as error:
         return OSError(error.errno, error.strerror or str(error), error.filename)

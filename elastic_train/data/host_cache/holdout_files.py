@@ -50,7 +50,7 @@ class HeldOut(NamedTuple):
 def home_of(source: Source) -> Path:
     """Return the folder of a pinned dataset's record in this host's cache."""
     origin = [] if source.is_local else [source.name, source.path, source.selection.settings()]
-    name = xxhash.xxh3_128_hexdigest(json.dumps([source.kind, source.key, *origin, source.holdout]).encode())
+    name = xxhash.xxh3_128_hexdigest(json.dumps([source.kind, source.cache_key, *origin, source.holdout]).encode())
     return cache_folder() / "holdout" / f"{name}-{_FORMAT_VERSION}"
 
 
@@ -70,7 +70,7 @@ def write(
         all_texts: returns all its texts in order.
         regions, budget: as for ``holdout.sample``.
     """
-    holdout, texts = choose(all_texts(), source.holdout, budget), list[str]()
+    holdout, texts = choose(all_texts(), source.holdout, budget, composes=not source.as_earlier_release), list[str]()
     if holdout.share:
         texts = sample(regions if holdout.documents is None else [all_texts()], holdout, budget)
         holdout = holdout if texts else NONE_FOUND

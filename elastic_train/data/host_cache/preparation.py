@@ -13,6 +13,7 @@ import xxhash
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data.files.folder_listing import join_path
+from elastic_train.data.files.records import notes_on
 from elastic_train.data.files.token_formats import TokenFile, describe
 from elastic_train.data.holdout import NOTHING
 from elastic_train.data.host_cache import holdout_files
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
 
 # Part of the folders' names. Raise it when the written files change.
 _FORMAT_VERSION = 1
-_OFFSETS, _COUNTS, _STARTS, _FILES = "offsets", "counts", "starts", "files.json"
+_OFFSETS, _COUNTS, _STARTS, _FILES, _NOTES = "offsets", "counts", "starts", "files.json", "notes.json"
 _STREAMED_PER_READER = 4
 """A reader of a stream has the same rows in every epoch. With fewer documents than this, all might be held out."""
 
@@ -73,8 +74,10 @@ def prepare(data: RunData, progress: Progress) -> None:
             ensure_holdout(source, progress)
         if source.seed is not None and not source.is_streamed:
             assert folder is not None, "a run that has a seed of its data has pinned its tokenizer"
-            load = partial(Encoder.load, folder, source.chat_template)
+            load = partial(Encoder.load, folder, source.encoder_template)
             ensure_counted(source, load, tokenizer=folder.name, seq_len=data.seq_len, progress=progress)
+    # Some of the notes take time to find.
+    record_notes(data, progress)
 
 
 def ensure_counted(
@@ -132,9 +135,9 @@ def ensure_counted(
         for file in folder.iterdir():
             flush(file)
 
-    chat = [source.chat_template, seq_len] if source.is_chat else []
+    chat = [seq_len] if source.is_chat else []
     identity = xxhash.xxh3_128_hexdigest(
-        json.dumps([source.key, tokenizer, source.holdout, source.shards, *chat]).encode()
+        json.dumps([source.cache_key, tokenizer, source.holdout, source.shards, *chat]).encode()
     )
     entry = create_once(cache_folder() / "counts" / f"{identity}-{_FORMAT_VERSION}", count, progress)
     starts = np.fromfile(entry / _STARTS, "<i8").reshape(-1, 2) if (entry / _STARTS).exists() else None
@@ -207,18 +210,40 @@ def ensure_tokenizer(tokenizer: Tokenizer) -> Path:
     return create_once(entry, copy, lambda _: None)
 
 
-def mended_notes(data: RunData) -> list[str]:
-    """Return a line for each dataset on this host in which characters were replaced."""
-    counts = [
-        (source.name, ensure_prepared(source, lambda _: None).mended)
-        for source in data.sources
-        if source.is_local and source.kind != "tokens"
-    ]
-    return [
-        f"{name}: {count} characters that UTF-8 cannot hold (halves of surrogate pairs) were replaced by U+FFFD"
-        for name, count in counts
-        if count
-    ]
+def record_notes(data: RunData, progress: Progress) -> list[str]:
+    """Return the notes on all records of the datasets that this host converts. Raises as ``prepare`` does."""
+    notes = []
+    for source in data.sources:
+        if source.is_local and source.kind != "tokens":
+            prepared = ensure_prepared(source, progress)
+            found = [] if source.as_earlier_release else notes_on(prepared.findings, source.selection)
+            if prepared.mended:
+                found.append(
+                    f"{prepared.mended} characters that UTF-8 cannot hold (halves of surrogate pairs) were replaced by "
+                    "U+FFFD"
+                )
+            if source.renders and data.tokenizer is not None:
+                found += _too_long_notes(source, data.tokenizer, data.seq_len, progress)
+            notes += [f"{source.selection.key}: {note}" for note in found]
+    return notes
+
+
+def _too_long_notes(source: Source, tokenizer: Tokenizer, seq_len: int, progress: Progress) -> list[str]:
+    def measure(folder: Path) -> None:
+        import pyarrow.compute as pc
+
+        from elastic_train.data.host_cache import stored_texts, token_counts
+
+        texts = stored_texts.open_parts(ensure_prepared(source, progress).parts).column(0)
+        encoder, sizes = Encoder.load(ensure_tokenizer(tokenizer)), pc.binary_length(texts).to_numpy()
+        notes = token_counts.too_long_notes(sizes, lambda row: texts[row].as_py(), encoder, seq_len)
+        folder.mkdir()
+        (folder / _NOTES).write_text(json.dumps(notes), encoding="utf-8")
+        flush(folder / _NOTES)
+
+    identity = xxhash.xxh3_128_hexdigest(json.dumps([_NOTES, source.cache_key, tokenizer.digest, seq_len]).encode())
+    entry = create_once(cache_folder() / "counts" / f"{identity}-{_FORMAT_VERSION}", measure, progress)
+    return list(json.loads((entry / _NOTES).read_text(encoding="utf-8")))
 
 
 def _stored(source: Source, progress: Progress) -> tuple[Sequence[Path], Sequence[str]]:

@@ -19,6 +19,7 @@ from typing import NamedTuple
 import numpy as np
 
 from elastic_train.config import EnvironmentProblem
+from elastic_train.data.findings import share_text
 from elastic_train.data.host_cache.stored_texts import StoredTexts, TextPart
 from elastic_train.data.shuffle import Indices, permutation, shuffle_key, shuffled
 from elastic_train.data.tokenization.encoder import Encoder
@@ -33,6 +34,8 @@ _SAMPLE_BYTES = 128
 _CHAT_CELLS_OF_A_SHARD = 32
 """Fewer, since a conversation is tokenized whole."""
 _MANY_DOCUMENTS = 16
+_MEASURED_BYTES = 1 << 23
+_FEWEST_MEASURED = 100
 
 MOST_PACKED_TOKENS = 1 << 24
 """Of a dataset of conversations that is packed in advance. Tokenizing them takes about half a minute."""
@@ -162,6 +165,40 @@ def windows(ids: list[int], loss_mask: list[bool], seq_len: int) -> list[Window]
         for number, start in enumerate(range(0, len(ids) - 1, seq_len))
     ]
     return [part for part in parts if any(part.loss_mask)]
+
+
+def too_long_notes(
+    sizes: Indices, text_of: Callable[[int], str], encoder: Encoder, seq_len: int, *, is_sample: bool = False
+) -> list[str]:
+    """Return a note that says how many conversations do not fit a sequence, if any.
+
+    A token has at least one byte, so only those of more bytes are tokenized. If they are very many, the largest are,
+    and others at even distances in the order of their sizes.
+
+    Args:
+        sizes: the bytes of each conversation.
+    """
+    rows = np.flatnonzero(sizes > seq_len)
+    rows = rows[np.argsort(-sizes[rows], kind="stable")]
+    largest = max(_FEWEST_MEASURED, int(np.searchsorted(np.cumsum(sizes[rows]), _MEASURED_BYTES, "right")))
+    step = max(1, min(-(-int(sizes[rows[largest:]].sum()) // _MEASURED_BYTES), len(rows) // _FEWEST_MEASURED))
+    lengths = [len(encoder.conversation(text_of(row))[0]) - 1 for row in (*rows[:largest], *rows[largest::step])]
+    others = sum(length > seq_len for length in lengths[largest:])
+    count = min(len(rows), sum(length > seq_len for length in lengths[:largest]) + others * step)
+    if not count:
+        return []
+    share = "about " * (step > 1 and others > 0) + share_text(
+        count, len(sizes), is_sample=is_sample, noun="conversations"
+    )
+    return [f"{too_long_note(share, seq_len)} (the longest has {max(lengths):,})"]
+
+
+def too_long_note(which: str, seq_len: int) -> str:
+    """Return what happens to conversations that do not fit a sequence."""
+    return (
+        f"{which} have more tokens than training.seq_len = {seq_len}, and are split over sequences: their later "
+        "parts are learned without seeing the question, so raise that key"
+    )
 
 
 def padded_length(lengths: Iterable[int], seq_len: int) -> int:

@@ -20,12 +20,12 @@ import numpy as np
 import pyarrow as pa
 
 from elastic_train.data import read_monitor
-from elastic_train.data.files.conversations import stored_form
+from elastic_train.data.files.parquet_and_arrow import records_of
 from elastic_train.data.hub import read_with_retries, reason_of
 from elastic_train.data.position import ShardPosition
-from elastic_train.data.selection import EVERYTHING, Selection
+from elastic_train.data.selection import TEXT_COLUMN
 from elastic_train.data.shuffle import permutation, shuffle_key, shuffled
-from elastic_train.data.sources import DataError
+from elastic_train.data.sources import DataError, Source
 
 logger = logging.getLogger(__name__)
 
@@ -125,7 +125,7 @@ class _StreamedShard(Shard):
             for table in self._data.tables(self._files[file]):
                 while row < rows + len(table):
                     at = ShardPosition(start.epoch, document, file=file, phase=phase)
-                    (record,) = table.slice(row - rows, 1).to_pylist()
+                    record = self._data.record(table, row - rows)
                     yield self._document(at, f" file {self._files[file] + 1}", row, record)
                     document, row = document + 1, row + self._step
                 rows += len(table)
@@ -159,7 +159,7 @@ class _ShuffledStream(Shard):
                 shard_rows = np.flatnonzero((stripes.start <= stripe) & (stripe < stripes.stop)).tolist()
                 key = shuffle_key(self._seed, "rows", start.epoch, file, rows)
                 for index in shuffled(len(shard_rows), key, document - passed):
-                    (record,) = table.slice(shard_rows[index], 1).to_pylist()
+                    record = self._data.record(table, shard_rows[index])
                     at = ShardPosition(start.epoch, document, file=number)
                     yield self._document(at, f" file {file + 1}", rows + shard_rows[index], record)
                     document += 1
@@ -194,11 +194,17 @@ def _reads_all_files(files: int, shards: int) -> bool:
 class _StreamedData:
     """Opens one file of a streamed dataset at a time."""
 
-    def __init__(self, data: datasets.IterableDataset, name: str, patient: bool) -> None:
+    def __init__(self, data: datasets.IterableDataset, name: str, patient: bool, is_raw: bool) -> None:
         self.files: int = data.num_shards
         self._data = data.with_format("arrow")
         self._name = name
         self._patient = patient
+        self._is_raw = is_raw
+
+    def record(self, table: pa.Table, row: int) -> Record:
+        """Return a row of one of its tables."""
+        rows = table.slice(row, 1)
+        return (rows.to_pylist() if self._is_raw else records_of(rows))[0]
 
     def tables(self, file: int) -> Iterator[pa.Table]:
         """Yield the rows of a file as tables. Retry while the source does not respond.
@@ -243,8 +249,7 @@ class Documents:
         files: Sequence[str] = (),
         *,
         name: str = "dataset",
-        selection: Selection = EVERYTHING,
-        is_chat: bool = False,
+        hub: Source | None = None,
         is_held_out: Callable[[str], bool] | None = None,
         seed: int | None = None,
         readers: int = 0,
@@ -252,10 +257,10 @@ class Documents:
     ) -> None:
         """
         Args:
-            text: gives a record's text; by default the column of ``selection``. Null is an empty text.
+            text: gives a record's text; by default its column "text". Null is an empty text.
             files: names that the records' "file" indexes, if they have this field and "record", the number in the file.
             name: of the dataset; stands for the files if there are none.
-            is_chat: whether that text is a list of messages.
+            hub: the dataset on the hub that these are the records of. It says how they are read.
             is_held_out: says of a text that its document is skipped.
             seed: shuffles a streamed dataset; None: it comes in the order of its files.
             readers: how many the run began with. A stream that is too small to shuffle among them is not shuffled.
@@ -263,11 +268,11 @@ class Documents:
         """
         self.virtual_shards = virtual_shards
         self._data = data
-        self._text = text or (lambda record: record.get(selection.column, record))
-        self._selection = selection
+        self._text = text or (lambda record: record.get(TEXT_COLUMN, record))
+        self._reader = hub and hub.reader()
+        self._is_raw = hub is None or not hub.renders
         self._files = files
         self._name = name
-        self._is_chat = is_chat
         self._is_held_out = is_held_out
         self._seed = seed
         self._readers = readers
@@ -287,10 +292,13 @@ class Documents:
         """The number of documents; None for a streamed dataset."""
         return len(self._data) if isinstance(self._data, datasets.Dataset) else None
 
+    def _stream(self) -> _StreamedData:
+        return _StreamedData(self._data, self._name, self._patient, self._is_raw)
+
     @cached_property
     def _is_tiny(self) -> bool:
         """Whether shards share files, each with fewer rows than readers. Shuffled, a reader might get none of them."""
-        data = _StreamedData(self._data, self._name, self._patient)
+        data = self._stream()
         if self._readers <= 1 or data.files >= self.virtual_shards:
             return False
         return all(
@@ -310,7 +318,7 @@ class Documents:
             size, more = divmod(len(self._data), self.virtual_shards)
             first = index * size + min(index, more)
             return _StoredShard(self._data, range(first, first + size + (index < more)), self._document)
-        data = _StreamedData(self._data, self._name, self._patient)
+        data = self._stream()
         if self._seed is not None and not self._is_tiny:
             return _ShuffledStream(data, self._document, index=index, shards=self.virtual_shards, seed=self._seed)
         if self._data.num_shards >= self.virtual_shards:
@@ -323,7 +331,7 @@ class Documents:
         if isinstance(self._data, datasets.Dataset):
             borders = [len(self._data) * number // count for number in range(count + 1)]
             return [_StoredShard(self._data, range(*border), self._document) for border in pairwise(borders)]
-        data, files = _StreamedData(self._data, self._name, self._patient), self._data.num_shards
+        data, files = self._stream(), self._data.num_shards
         chosen = sorted({files * (2 * number + 1) // (2 * count) for number in range(count)})
         return [_StreamedShard(data, range(file, file + 1), self._document) for file in chosen]
 
@@ -340,18 +348,11 @@ class Documents:
             name = f"{self._name}{file_label}, record {row + 1}"
         if not read_monitor.begin_record(name):
             return Document(at, name, None)
-        text = self._text(record)
-        if self._is_chat and text is not None:
-            try:
-                text = stored_form(text)
-            except ValueError as error:
-                raise DataError(
-                    f'{name} has no conversation in its "{self._selection.column}" field: {error}'
-                ) from error
+        try:
+            text = self._text(record) if self._reader is None else self._reader.streamed(name, record)
+        except ValueError as error:
+            raise DataError(f"{name}: {error}") from error
         if text is not None and not isinstance(text, str):
-            raise DataError(
-                f'{name} has no text in its "{self._selection.column}" field: {str(record)[:200]}; '
-                f"set {self._selection.key}_column to a field with text"
-            )
+            raise DataError(f'{name} has no text in its "{TEXT_COLUMN}" field: {str(record)[:200]}')
         text = text or ""
         return Document(at, name, None if self._is_held_out is not None and self._is_held_out(text) else text)

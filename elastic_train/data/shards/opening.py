@@ -19,6 +19,7 @@ from torchtitan.components.tokenizer import BaseTokenizer
 from torchtitan.hf_datasets.text_datasets import DATASETS
 
 from elastic_train.config import EnvironmentProblem
+from elastic_train.data.files.layouts import has_fields
 from elastic_train.data.files.token_files import TokenFiles
 from elastic_train.data.files.token_formats import TokenFile
 from elastic_train.data.holdout import NOTHING, Holdout, holdout_of_tokens, sequences_in, split_sequences
@@ -26,15 +27,14 @@ from elastic_train.data.host_cache.arrow_conversion import ensure_prepared
 from elastic_train.data.host_cache.corpus import ensure_corpus
 from elastic_train.data.host_cache.holdout_files import HeldOut
 from elastic_train.data.host_cache.preparation import ensure_counted, ensure_holdout, ensure_token_list
-from elastic_train.data.hub import missing_dataset_message, read_with_retries, reason_of, root_of
+from elastic_train.data.hub import missing_dataset_message, open_stream, read_with_retries, reason_of, root_of
 from elastic_train.data.position import ShardPosition
 from elastic_train.data.run_data import pin_source
-from elastic_train.data.selection import EVERYTHING, listed
 from elastic_train.data.shards.balanced import BalancedShards
 from elastic_train.data.shards.documents import AnyDataset, Documents, Record, Shard
 from elastic_train.data.shards.packing import Sample, ShardStream
 from elastic_train.data.shards.sequences import PackedConversations, SequenceShards, token_sample
-from elastic_train.data.sources import DataError, Source
+from elastic_train.data.sources import DataError, Source, with_template
 from elastic_train.data.tokenization.encoder import Encoder
 
 logger = logging.getLogger(__name__)
@@ -77,6 +77,7 @@ def open_source(
     """
     if source.kind == "tokens":
         return _open_tokens(source, _encoder(source, tokenizer), seq_len=seq_len, infinite=infinite, held_out=held_out)
+    source = with_template(source, Path(tokenizer.tokenizer_path)) if source.is_chat else source
     encoder = _encoder(source, tokenizer) if source.begins_as_prompts or source.is_chat else tokenizer
     stream = partial(
         ShardStream,
@@ -114,7 +115,7 @@ def open_source(
 
 
 def _encoder(source: Source, tokenizer: BaseTokenizer) -> Encoder:
-    return Encoder(tokenizer.tokenizer, Path(tokenizer.tokenizer_path), source.chat_template)
+    return Encoder(tokenizer.tokenizer, Path(tokenizer.tokenizer_path), source.encoder_template)
 
 
 def _token_list(source: Source) -> list[TokenFile]:
@@ -132,9 +133,9 @@ def _open_tokens(source: Source, encoder: Encoder, *, seq_len: int, infinite: bo
 
 
 def _packed_samples(
-    open_shard: Callable[[int], Shard], open_stream: Callable[..., ShardStream], shard: int, start: ShardPosition
+    open_shard: Callable[[int], Shard], pack: Callable[..., ShardStream], shard: int, start: ShardPosition
 ) -> Samples:
-    stream = open_stream(open_shard(shard), start=start)
+    stream = pack(open_shard(shard), start=start)
     while (sample := stream.draw()) is not None:
         yield sample, stream.position
 
@@ -157,9 +158,9 @@ def open_documents(source: Source, virtual_shards: int, *, patient: bool = True)
         raise _user_error(source, error) from error
     if isinstance(data, datasets.Dataset) and not len(data):
         raise EnvironmentProblem(f"{source.subject} holds no documents")
-    selection = source.selection if source.kind == "hub" else EVERYTHING
-    if source.kind == "hub" and data.column_names is not None and selection.column not in data.column_names:
-        raise EnvironmentProblem(f"{source.subject} has {selection.lacks_column('column', data.column_names)}")
+    selection, columns = source.selection, data.column_names
+    if source.kind == "hub" and columns is not None and not has_fields(columns, selection.column):
+        raise EnvironmentProblem(f"{source.subject} has {selection.lacks_column('column', columns)}")
     holdout = held_out_of(source).holdout if source.holdout else NOTHING
     if holdout.rows and not source.is_streamed:
         # Of few documents, a shard might have only held-out ones, and its reader nothing to read.
@@ -170,9 +171,8 @@ def open_documents(source: Source, virtual_shards: int, *, patient: bool = True)
         text,
         files,
         name=source.name,
-        selection=selection,
-        # Converted files have the JSON text already.
-        is_chat=source.is_chat and source.is_streamed,
+        # Converted files have their documents already.
+        hub=source if source.kind == "hub" else None,
         is_held_out=holdout.holds if holdout.share else None,
         seed=source.seed,
         readers=source.first_readers,
@@ -221,33 +221,17 @@ def _open_dataset(source: Source, patient: bool) -> _OpenedDataset:
             parts = [datasets.table.MemoryMappedTable.from_file(str(path)) for path in prepared.parts]
             # The key identifies the content. Without a fingerprint, ``datasets`` would hash part of the data.
             return _OpenedDataset(
-                datasets.Dataset(datasets.table.concat_tables(parts), fingerprint=source.key), None, prepared.files
+                datasets.Dataset(datasets.table.concat_tables(parts), fingerprint=source.key),
+                None,
+                prepared.files,
             )
         case "torchtitan":
             entry = DATASETS[source.name]
             data = read_with_retries(source.name, lambda: entry.loader(source.path or entry.path), patient=patient)
             return _OpenedDataset(data, entry.sample_processor, ())
         case "hub":
-            return _OpenedDataset(read_with_retries(source.name, lambda: _from_hub(source), patient=patient), None, ())
-
-
-def _from_hub(source: Source) -> datasets.IterableDataset:
-    selection = source.selection
-    splits = datasets.load_dataset(
-        source.name,
-        name=selection.subset or None,
-        data_files=selection.files or None,
-        streaming=True,
-        revision=source.key or None,
-    )
-    wanted = selection.split or "train"
-    if wanted == "all":
-        return datasets.concatenate_datasets(list(splits.values()))
-    if wanted not in splits:
-        raise EnvironmentProblem(
-            f'{source.subject} has no split "{wanted}" but {listed(map(str, splits))}: set {selection.key}_split to one'
-        )
-    return splits[wanted]
+            opening = partial(open_stream, source.name, source.selection, source.key)
+            return _OpenedDataset(read_with_retries(source.name, opening, patient=patient), None, ())
 
 
 def _user_error(source: Source, error: Exception) -> Exception:

@@ -28,11 +28,12 @@ from torchtitan.components.tokenizer import BaseTokenizer
 
 from elastic_train.data import read_monitor
 from elastic_train.data.files.conversations import fault_of
-from elastic_train.data.host_cache.token_counts import windows
+from elastic_train.data.host_cache.token_counts import too_long_note, windows
 from elastic_train.data.position import ShardPosition
 from elastic_train.data.shards.documents import Document, Shard
 from elastic_train.data.sources import DataError
 from elastic_train.data.tokenization.encoder import Encoder
+from elastic_train.data.tokenization.rendered import is_rendered
 
 logger = logging.getLogger(__name__)
 
@@ -249,7 +250,7 @@ class ShardStream:
         if document.text is None:
             return
         consumed, has_segment = offset, False
-        fault = fault_of(document.text) if self._is_chat else ""
+        fault = fault_of(document.text) if self._is_chat and not is_rendered(document.text) else ""
         if fault and document.text:
             _report_plain_text(document.name, fault)
         # Local conversations were counted in advance, and the texts among them as if they could not be divided either.
@@ -288,6 +289,8 @@ class ShardStream:
             ids, mask = self._tokenizer.conversation(text)
         except ValueError as error:
             raise DataError(f"{document.name}: {error}") from error
+        if self._is_streamed and len(ids) - 1 > self._seq_len:
+            read_monitor.current().note(too_long_note("some streamed conversations", self._seq_len))
         parts = windows(ids, mask, self._seq_len)
         for (number, tokens, loss_mask), after in zip_longest(parts, parts[1:]):
             if number >= piece:
@@ -295,7 +298,10 @@ class ShardStream:
 
 
 def _report_plain_text(record: str, fault: str) -> None:
-    """Report a string that is no valid conversation. The log gets one example of each fault."""
+    """Report a string of an earlier release's run that is no valid conversation.
+
+    The log gets one example of each fault.
+    """
     if fault not in _logged_faults:
         _logged_faults.add(fault)
         logger.warning("%s is read as plain text: %s", record, fault)

@@ -9,10 +9,10 @@ from itertools import takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from elastic_train.config import EnvironmentProblem
 from elastic_train.data.files.conversations import messages_of
-from elastic_train.data.tokenization.chat_template import ChatTemplate, Span
-from elastic_train.data.tokenization.tokenizer import completed_config, load_tokenizer, special_tokens, stored_template
+from elastic_train.data.tokenization.chat_template import ChatTemplate
+from elastic_train.data.tokenization.rendered import Rendered, Span
+from elastic_train.data.tokenization.tokenizer import added_tokens, completed_config, load_tokenizer, special_tokens
 
 if TYPE_CHECKING:
     import tokenizers
@@ -28,7 +28,7 @@ class Encoder:
         """
         Args:
             folder: the tokenizer's files, which passed ``Tokenizer.read``, or a copy of them.
-            chat_template: from ``chat_template_of``; only conversations need it.
+            chat_template: only the conversations of an earlier release's run need it.
 
         Raises:
             ValueError: the template does not compile.
@@ -41,8 +41,7 @@ class Encoder:
         end_token = tokenizer.token_to_id(named["eos_token"])
         assert end_token is not None, "loading a tokenizer adds the tokens that its config names"
         self.end_token = end_token
-        added = [token.content for token in tokenizer.get_added_tokens_decoder().values() if token.content.strip()]
-        self._template = ChatTemplate(chat_template, named, added) if chat_template else None
+        self._template = ChatTemplate(chat_template, named, added_tokens(tokenizer)) if chat_template else None
 
     @classmethod
     def load(cls, folder: Path, chat_template: str = "") -> Encoder:
@@ -69,47 +68,36 @@ class Encoder:
             ids.append(self.end_token)
         return ids
 
-    def conversation(self, stored: str) -> tuple[list[int], list[bool]]:
-        """Return the ids of ``apply_chat_template``, and for each whether it is the assistant's.
+    def conversation(self, document: str) -> tuple[list[int], list[bool]]:
+        """Return the ids of a conversation, and for each whether it counts in the loss.
 
         Args:
-            stored: the JSON text of a list of messages. Any other text is encoded as it is, and all its ids count.
+            document: from ``Rendered.document``. In the runs of earlier releases it is the JSON of a list of messages,
+                or any other text, all of which counts.
 
         Raises:
-            ValueError: there is no template, or it fails on the conversation.
+            ValueError: such messages have no template, or it fails on them.
         """
+        text, spans, add_bos, add_eos = Rendered.of(document) or self._render(document)
+        encoding = self._tokenizer.encode_batch([_SURROGATE.sub("\ufffd", text)], add_special_tokens=False)[0]
+        begin, end = self._begin * add_bos, [self.end_token] * add_eos
+        is_whole = add_eos and spans == [(0, len(text))]
+        mask = [True] * len(encoding) if is_whole else _overlapping(encoding.offsets, spans)
+        return begin + encoding.ids + end, [is_whole] * len(begin) + mask + [True] * len(end)
+
+    def decode(self, ids: list[int]) -> str:
+        """Return the text of these ids, with its special tokens."""
+        text: str = self._tokenizer.decode(ids, skip_special_tokens=False)
+        return text
+
+    def _render(self, stored: str) -> Rendered:
         try:
             messages = messages_of(stored)
         except ValueError:
-            ids = self.encode(_SURROGATE.sub("\ufffd", stored), add_bos=True, add_eos=True)
-            return ids, [True] * len(ids)
+            return Rendered(stored, [Span(0, len(stored))], add_bos=True, add_eos=True)
         if self._template is None:
             raise ValueError("a conversation needs a chat template, but the encoder has none")
-        text, spans = self._template.render(messages)
-        encoding = self._tokenizer.encode_batch([_SURROGATE.sub("\ufffd", text)], add_special_tokens=False)[0]
-        return encoding.ids, _overlapping(encoding.offsets, spans)
-
-
-def chat_template_of(folder: Path) -> str:
-    """Return the source of a tokenizer's chat template.
-
-    Raises:
-        EnvironmentProblem: it has none, or the template does not compile.
-    """
-    source = stored_template(folder)
-    if not source.strip():
-        raise EnvironmentProblem(
-            f"conversations need a chat template, but the tokenizer in {folder} has no default one: set "
-            "model.hf_assets_path to the tokenizer of a chat model, or to a folder with a chat_template.jinja beside "
-            "the tokenizer"
-        )
-    try:
-        ChatTemplate(source, {}, ())
-    except ValueError as error:
-        raise EnvironmentProblem(
-            f"in {folder}, {error}: repair it, or write another one to {folder / 'chat_template.jinja'}"
-        ) from error
-    return source
+        return Rendered(*self._template.render(messages))
 
 
 def _begin_tokens(tokenizer: tokenizers.Tokenizer, known: str) -> list[int]:

@@ -176,6 +176,11 @@ def special_tokens(config: Mapping[str, Any]) -> dict[str, str]:
     return {key: token for key in _SPECIAL if (token := _content(config.get(key))) is not None}
 
 
+def added_tokens(tokenizer: tokenizers.Tokenizer) -> list[str]:
+    """Return the tokens that a text can spell out, and that may therefore end a turn."""
+    return [token.content for token in tokenizer.get_added_tokens_decoder().values() if token.content.strip()]
+
+
 def _missing(name: str, folder: Path) -> str:
     """Return the error text for a path without a vocabulary."""
     subject = f'model.hf_assets_path "{without_secrets(name)}" is no folder with a tokenizer.json'

@@ -143,11 +143,11 @@ class RankMonitor(ReadMonitor):
         self._blames_records = False
         self._heartbeat.set_data_record("")
 
-    def note(self, text: str) -> None:
+    def note(self, text: str, topic: str = "") -> None:
         # Each epoch repeats it. The controller drops the copies of the other ranks.
         if text not in self._notes:
             self._notes.add(text)
-            self._events.emit("note", text=text, once=[text, 0])
+            self._events.emit("note", text=text, once=[topic or text, 0])
 
     @contextmanager
     def wait_for_remote(self, source: str) -> Iterator[None]:

@@ -38,6 +38,7 @@ from elastic_train.config.model.hf_config import (
     with_prediction_layers,
 )
 from elastic_train.config.model.schema import TRANSFORMERS, hf_entries, is_wrapped, model_in, shape_of
+from elastic_train.data.run_data import data_of
 from elastic_train.data.tokenization.tokenizer import FOLDER, export_tokenizer
 from elastic_train.diloco.model_tensors import synced_tensors
 from elastic_train.replica.checkpoint.content import OUTER_ANCHOR, fill, has_section
@@ -103,8 +104,10 @@ def export(run_dir: Location, out: Path, *, step: int | None = None, dtype: str 
         if written.config is None:
             export_tokenizer(tokenizer_files, folder)
         else:
+            data = data_of(checkpoint.path)
+            is_chat = data is not None and any(source.is_chat for source in data.training)
             # transformers renamed torch_dtype in version 5, but still reads it.
-            write_settings(settings, {**written.config, "torch_dtype": name}, tokenizer_files, folder)
+            write_settings(settings, {**written.config, "torch_dtype": name}, tokenizer_files, folder, is_chat=is_chat)
         for file in folder.glob("*.safetensors"):
             # safetensors lets only its owner read it.
             file.chmod(0o644)

@@ -6,12 +6,10 @@ from pathlib import Path
 from typing import Any
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.data.tokenization.chat_template import ChatTemplate
+from elastic_train.data.tokenization.chat_template import ANSWER, QUESTION, ChatTemplate
+from elastic_train.data.tokenization.template_habits import TemplateHabits
 from elastic_train.data.tokenization.tokenizer import stored_template
 from elastic_train.device import detect
-
-_ANSWER = "Zebras"
-_TURN = ({"role": "user", "content": "Which animals?"}, {"role": "assistant", "content": _ANSWER})
 
 
 def generate(
@@ -71,9 +69,10 @@ def _as_chat(
     """
     added_tokens = {token: number for token, number in tokenizer.get_added_vocab().items() if token.strip()}
     try:
-        ending = _turn_ending(ChatTemplate(template, tokenizer.special_tokens_map, added_tokens))
+        habits = TemplateHabits(template, tokenizer.special_tokens_map, added_tokens)
+        ending = _turn_ending(habits.template)
         inputs = tokenizer.apply_chat_template(
-            [{"role": "user", "content": prompt}],
+            [{"role": "user", "content": habits.template.content(prompt)}],
             chat_template=template,
             add_generation_prompt=True,
             return_dict=True,
@@ -81,22 +80,22 @@ def _as_chat(
         )
     except Exception as error:  # A template is a program, and may raise anything.
         raise EnvironmentProblem(f"--chat cannot use the model's template ({error}): leave out --chat") from error
-    if last := max((token for token in added_tokens if ending.endswith(token)), key=len, default=""):
-        return inputs, {
-            "eos_token_id": [added_tokens[last], *([end_tokens] if isinstance(end_tokens, int) else end_tokens or ())]
-        }
+    own = [end_tokens] if isinstance(end_tokens, int) else end_tokens or []
+    stops: dict[str, Any] = {"eos_token_id": [*tokenizer.convert_tokens_to_ids(list(habits.stop_tokens)), *own]}
+    if not ending or ending.endswith(tuple(added_tokens)):
+        return inputs, stops
     start = inputs["input_ids"].shape[1]
 
     # transformers' stop_strings fails on a tokenizer that lacks some letters.
     def has_ended(ids: Any, *_: object, **__: object) -> bool:
         return ending in tokenizer.decode(ids[0, start:])
 
-    return inputs, {"stopping_criteria": [has_ended]} if ending else {}
+    return inputs, stops | {"stopping_criteria": [has_ended]}
 
 
 def _turn_ending(template: ChatTemplate) -> str:
     """Return what training teaches the model to put behind an answer."""
-    text, answers = template.render(_TURN * 2)
+    text, answers = template.render([QUESTION, ANSWER] * 2)
     # The last turn may have an end of its own. If it has none, the token that opens the next turn ends an answer.
-    endings = (text[start:end].partition(_ANSWER)[2].strip() for start, end in reversed(answers))
+    endings = (text[start:end].partition(ANSWER["content"])[2].strip() for start, end in reversed(answers))
     return next(filter(None, endings), "")

@@ -3,35 +3,49 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from elastic_train.config import ModelConfig
 from elastic_train.config.model.files import CONFIG, GENERATION_CONFIG
-from elastic_train.data.tokenization.tokenizer import copy_tokenizer, export_tokenizer, load_tokenizer, token_ids
+from elastic_train.data.tokenization.renderer import Renderer
+from elastic_train.data.tokenization.tokenizer import (
+    added_tokens,
+    completed_config,
+    copy_tokenizer,
+    export_tokenizer,
+    load_tokenizer,
+    special_tokens,
+    stored_template,
+    token_ids,
+)
 
 _EOS = "eos_token_id"
 
 
-def write_settings(model: ModelConfig, config: Mapping[str, Any], tokenizer: Path, folder: Path) -> None:
+def write_settings(
+    model: ModelConfig, config: Mapping[str, Any], tokenizer: Path, folder: Path, *, is_chat: bool = True
+) -> None:
     """Write the tokenizer, ``config.json`` and ``generation_config.json``.
 
     Args:
         config: the content of ``config.json``, with the token ids that the model came with.
         tokenizer: the run's copy.
+        is_chat: whether the run may have trained on conversations. The export then stops where their answers end.
     """
     tokens = token_ids(tokenizer)
+    stops = [tokens[_EOS], *(stop_ids(tokenizer) if is_chat else ())]
     generation = None if model.generation_config is None else json.loads(model.generation_config)
     if generation is not None:
-        generation = _stopping_at(tokens[_EOS], generation)
+        generation = _stopping_at(stops, generation)
     if not {*_stops(config)} & load_tokenizer(tokenizer).get_added_tokens_decoder().keys():
         # Its ids are those of another tokenizer, or the defaults of its type.
         config = {**config, **tokens}
-    elif generation is None:
-        config = _stopping_at(tokens[_EOS], config)
+    if generation is None:
+        config = _stopping_at(stops, config)
     if model.hf_config is None and generation is None:
-        generation = tokens
+        generation = _stopping_at(stops, tokens)
     write_json(folder / CONFIG, config)
     export_tokenizer(tokenizer, folder, _implied_settings(tokenizer, folder) if model.hf_config else {})
     # Without the file transformers takes the settings from config.json, as it did from the source.
@@ -39,9 +53,17 @@ def write_settings(model: ModelConfig, config: Mapping[str, Any], tokenizer: Pat
         write_json(folder / GENERATION_CONFIG, generation)
 
 
-def _stopping_at(end: int | None, settings: Mapping[str, Any]) -> Mapping[str, Any]:
-    """The run has taught the model to end its documents with this token."""
-    return settings if end in _stops(settings) else {**settings, _EOS: [*_stops(settings), end]}
+def stop_ids(tokenizer: Path) -> list[int]:
+    """Return the tokens with which training ends an answer, by the chat template in a tokenizer's folder."""
+    loaded, named = load_tokenizer(tokenizer), special_tokens(completed_config(tokenizer))
+    renderer = Renderer(stored_template(tokenizer), named, added_tokens(loaded))
+    return [loaded.token_to_id(token) for token in renderer.stop_tokens]
+
+
+def _stopping_at(ends: Sequence[int | None], settings: Mapping[str, Any]) -> Mapping[str, Any]:
+    """The run has taught the model to end its documents and answers with these tokens."""
+    missing = [end for end in dict.fromkeys(ends) if end not in _stops(settings)]
+    return {**settings, _EOS: [*_stops(settings), *missing]} if missing else settings
 
 
 def _stops(settings: Mapping[str, Any]) -> list[int]:

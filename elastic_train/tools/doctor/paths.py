@@ -80,7 +80,7 @@ def filesystem_of(path: Path, mounts: Path = _MOUNTS) -> str:
 
 
 def judge_data(config: RunConfig) -> Iterator[Finding]:
-    """Check that the data sets exist, without contacting a hub."""
+    """Check that the data sets exist. Of one on the hub, only the first records are tried."""
     sources: dict[str, Source] = {}
     for section, source_config in sections_read(config).items():
         try:
@@ -93,9 +93,7 @@ def judge_data(config: RunConfig) -> Iterator[Finding]:
             continue
         sources[section], dataset = source, source_config.dataset
         if source.kind == "hub" or (source.kind == "torchtitan" and not source.path and dataset != "c4_test"):
-            yield ok(
-                f"{section}: {dataset} is on a hub, which was not contacted; hosts must reach it, or have it cached"
-            )
+            yield ok(f"{section}: {dataset} is on a hub; hosts must reach it, or have it cached")
         else:
             read = f" ({describe_source(source)})" if source.is_local else ""
             hosts = ", which each host fetches into its cache" if source.is_on_store else _everywhere(config)

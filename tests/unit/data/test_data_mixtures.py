@@ -372,16 +372,6 @@ def test_a_skipped_conversation_makes_no_other_count_twice(root, monkeypatch):
     assert (answers() - all_answers, len(all_answers - answers())) == (Counter(), 1 + (3 * SPAN + 25) % 17)
 
 
-def test_a_chat_role_that_is_not_trained_on_gets_a_note(root, tmp_path):
-    chats = [[*conversation(5, 1, 1), {"role": "bot", "content": "w9"}]]
-
-    (note,) = check_inputs(
-        config_of(root / "tokenizer", dataset=str(write_records(tmp_path / "a.jsonl", chats, "messages")))
-    )
-
-    assert note.endswith("and not those of bot")
-
-
 def test_a_relative_prefix_of_megatron_holds_in_any_folder(root, tmp_path, monkeypatch):
     monkeypatch.chdir(root)
     (tmp_path / "run.toml").write_text('[training]\ndataset = "code"')

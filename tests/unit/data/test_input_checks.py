@@ -117,7 +117,7 @@ def chat(folder: Path, template: str, answer: str = "b", role: str = "assistant"
 
 
 def test_the_tokenizer_is_tried_on_the_content_of_messages(tmp_path: Path) -> None:
-    assert check_inputs(chat(tmp_path, TEMPLATE)) == []
+    assert "drops" not in "".join(check_inputs(chat(tmp_path, TEMPLATE)))
     assert_refused(chat(tmp_path, TEMPLATE, answer="xy"), "drops 50% of a sample")
 
 
@@ -125,9 +125,9 @@ def test_conversations_that_cannot_be_trained_on_are_refused(tmp_path: Path) -> 
     picky = "{% if messages | length > 1 %}{{ raise_exception('too long') }}{% endif %}" + TEMPLATE
 
     assert_refused(chat(tmp_path, ""), "sources[0].dataset: conversations need a chat template")
-    assert_refused(mixture(tmp_path / "a.jsonl"), "the embedded tokenizer has none: set model.hf_assets_path")
+    assert_refused(mixture(tmp_path / "a.jsonl"), "the tokenizer has no default one: set model.hf_assets_path")
     assert_refused(chat(tmp_path, picky), "a.jsonl, record 2: the chat template fails on the conversation: too long")
-    assert_refused(chat(tmp_path, TEMPLATE, role="bot"), 'the role "assistant" (found: bot, user)')
+    assert_refused(chat(tmp_path, TEMPLATE, role="bot"), "have none: 1 of 2 records have messages of the role bot")
 
 
 @pytest.mark.parametrize(
@@ -148,7 +148,7 @@ def test_long_conversations_are_a_note(tmp_path: Path) -> None:
     config = chat(tmp_path, TEMPLATE, answer="b " * 5000)
 
     for notes in (check_inputs(config), input_notes(config), [findings(config)]):
-        assert "1 of 2 sampled conversations have more tokens than training.seq_len" in "".join(notes)
+        assert "1 of 1 conversations have more tokens than training.seq_len" in "".join(notes)
 
 
 def test_too_few_tokens_for_the_holdout_are_a_note(tmp_path: Path) -> None:
@@ -206,19 +206,19 @@ def test_a_bad_first_conversation_in_a_string_is_a_note_if_others_are_good(tmp_p
 
     assert find_training_sources(config)[0].is_chat
     for notes in (check_inputs(config), input_notes(config), [findings(config)]):
-        assert re.search(rf"1 of \d+ sampled records .* as plain text; .*b\.jsonl, record 1: {fault}", "".join(notes))
+        assert re.search(rf"1 of 51 records .* as plain text; b\.jsonl, record 1: {fault}", "".join(notes))
 
 
 @pytest.mark.parametrize("role", ["user", "assistant"])
 @pytest.mark.parametrize("place", [0, 1])
-def test_prose_with_a_stray_conversation_stays_text(tmp_path: Path, role: str, place: int) -> None:
+def test_prose_with_a_stray_conversation_stays_text_with_a_note(tmp_path: Path, role: str, place: int) -> None:
     texts = ["a b " * 200] * 2
     texts.insert(place, json.dumps([{"role": role, "content": "a"}]))
     file = records(tmp_path / "b.jsonl", *texts, column="content")
     config = replace(chat(tmp_path, TEMPLATE), training=TrainingConfig(dataset=str(file), dataset_column="content"))
 
     assert not find_training_sources(config)[0].is_chat
-    assert "conversation" not in "".join(check_inputs(config)).replace(str(tmp_path), "")
+    assert "1 of 3 records look like the JSON of conversations" in check_inputs(config)[-1]
 
 
 def test_a_python_list_in_csv_is_refused_with_advice_to_write_json(tmp_path: Path) -> None:
@@ -263,7 +263,7 @@ def test_other_columns_other_splits_and_zero_weights_are_no_overlap(tmp_path: Pa
     (file := tmp_path / "a.jsonl").write_text('{"text": "a", "title": "b"}')
 
     def notes(*sources: SourceConfig) -> list[str]:
-        return check_inputs(RunConfig(training=TrainingConfig(sources=sources)))
+        return check_inputs(RunConfig(training=TrainingConfig(sources=sources)), previews=False)
 
     local_source, hub = SourceConfig(dataset=str(tmp_path)), SourceConfig(dataset="o/a")
     assert not notes(local_source, SourceConfig(dataset=str(file), dataset_column="title"))

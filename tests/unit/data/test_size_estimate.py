@@ -5,7 +5,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from elastic_train.data import size_estimate
+from elastic_train.data import preview, size_estimate
 from elastic_train.data.sources import find_source
 from elastic_train.data.tokenization.encoder import Encoder
 from tests.support.loaders import word_tokenizer, write_records
@@ -27,7 +27,7 @@ def encoder(tmp_path_factory):
 )
 @pytest.mark.parametrize("name", ["a.jsonl", "a.jsonl.gz", "a.txt", "a.parquet", "a.arrow"])
 def test_the_estimate_is_near_the_tokens(tmp_path, monkeypatch, texts, encoder, name, read_bytes):
-    monkeypatch.setattr(size_estimate, "_READ_BYTES", read_bytes)
+    monkeypatch.setattr(preview, "_READ_BYTES", read_bytes)
     path = tmp_path / name
     table = pa.table({"text": texts})
     match path.suffix:

@@ -1,9 +1,10 @@
-"""A conversation has one stored form, whatever file it is in; anything else is refused with its place and cause."""
+"""The stored form of earlier releases is the same for every file; anything else is refused with its place and cause."""
 
 import contextlib
 import csv
 import datetime
 import json
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -57,8 +58,9 @@ def write(path: Path, rows: list[Any], column: str = "messages") -> Path:
 
 def converted(path: Path, column: str = "text", **lines: int) -> list[str]:
     source, target = find_source(str(path), "", Selection(column=column)), path.with_name("converted")
-    selected = {"kind": source.kind, "column": source.selection.column, "is_chat": source.is_chat}
-    convert(ConversionPart(first=0, paths=(str(path),), size=0, **selected, **lines), target)
+    convert(
+        replace(source, as_earlier_release=True), ConversionPart(first=0, paths=(str(path),), size=0, **lines), target
+    )
     return pa.ipc.open_stream(target.read_bytes()).read_all()["text"].to_pylist()
 
 

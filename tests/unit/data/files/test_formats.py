@@ -19,12 +19,13 @@ from hypothesis import strategies as st
 
 from elastic_train.config import EnvironmentProblem, RunConfig, TrainingConfig, ValidationConfig
 from elastic_train.data.files.formats import SUFFIXES
+from elastic_train.data.files.records import RecordReader
 from elastic_train.data.host_cache import arrow_conversion
 from elastic_train.data.input_checks import check_inputs
 from elastic_train.data.position import ShardPosition
 from elastic_train.data.selection import Selection
 from elastic_train.data.shards.opening import open_documents
-from elastic_train.data.sources import check_dataset, find_source, read_records
+from elastic_train.data.sources import check_dataset, find_source
 
 TEXTS = ['grün, "so"; 中', "two\nlines"]
 LINES = "".join(json.dumps({"id": 1, "text": text}, ensure_ascii=False) + "\n" for text in TEXTS)
@@ -148,7 +149,7 @@ def test_any_bytes_give_texts_or_an_environment_problem(
     path = saved(tmp_path_factory.getbasetemp() / "any bytes", b"".join(pieces))
     for kind in ("text", "json", "csv"):
         with contextlib.suppress(EnvironmentProblem):
-            assert all(isinstance(text, str) for _, text in read_records(path, kind, Selection()))
+            assert all(isinstance(text, str) for _, text in RecordReader(kind, Selection()).documents(path))
 
 
 @settings(derandomize=True, max_examples=50)
@@ -158,7 +159,7 @@ def test_csv_gives_what_was_written(tmp_path_factory: pytest.TempPathFactory, te
     with path.open("w", encoding="utf-8", newline="") as file:
         csv.writer(file, delimiter=delimiter).writerows([("id", "text"), *enumerate(texts)])
 
-    assert [text for _, text in read_records(path, "csv", Selection())] == texts
+    assert [text for _, text in RecordReader("csv", Selection()).documents(path)] == texts
 
 
 @pytest.mark.parametrize("clean", [0, 100_000], ids=["met by the check", "met by the conversion"])

@@ -8,9 +8,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.data.files.text_json_and_csv import cut, read_json, read_text
+from elastic_train.data.files.records import RecordReader
+from elastic_train.data.files.text_json_and_csv import cut, read_text
+from elastic_train.data.selection import Selection
 
 LINES = st.lists(st.text(alphabet="ab \n", max_size=12), max_size=20)
+
+
+def read_json(path):
+    return RecordReader("json", Selection()).documents(path)
 
 
 @given(lines=LINES, limit=st.integers(1, 15))

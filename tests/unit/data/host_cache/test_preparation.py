@@ -17,7 +17,7 @@ from elastic_train.data.files.text_json_and_csv import DOCUMENT_CHARS, cut
 from elastic_train.data.host_cache import arrow_conversion, conversion_worker
 from elastic_train.data.host_cache.arrow_conversion import ensure_prepared
 from elastic_train.data.host_cache.corpus import ensure_corpus, tokenizer_folder
-from elastic_train.data.host_cache.preparation import ensure_tokenizer, mended_notes, prepare
+from elastic_train.data.host_cache.preparation import ensure_tokenizer, prepare, record_notes
 from elastic_train.data.loader import held_out_loader, training_loader
 from elastic_train.data.position import ShardPosition
 from elastic_train.data.run_data import RunData, pin_data
@@ -133,9 +133,9 @@ def test_concurrent_preparations_convert_once(tmp_path: Path, monkeypatch: pytes
     calls: list[conversion_worker.ConversionPart] = []
     convert = conversion_worker.convert
 
-    def counted(part: conversion_worker.ConversionPart, target: Path) -> conversion_worker.Converted:
+    def counted(source, part, target):
         calls.append(part)
-        return convert(part, target)
+        return convert(source, part, target)
 
     monkeypatch.setattr(conversion_worker, "convert", counted)
     data = data_in(write(tmp_path / "data", a=["one"]))
@@ -193,8 +193,8 @@ def test_halves_of_surrogate_pairs_are_replaced_and_counted(tmp_path: Path) -> N
     prepare(data, silent)
 
     assert [text for _, _, text in rows(data)] == ["cut \ufffd", "whole \U0001f600 \ufffd\ufffd"]
-    assert mended_notes(data) == [
-        f"{folder}: 3 characters that UTF-8 cannot hold (halves of surrogate pairs) were replaced by U+FFFD"
+    assert record_notes(data, silent) == [
+        "training.dataset: 3 characters that UTF-8 cannot hold (halves of surrogate pairs) were replaced by U+FFFD"
     ]
 
 
@@ -226,7 +226,7 @@ def test_an_unwritable_cache_is_refused_with_a_remedy(tmp_path: Path, cache: Pat
 def test_a_full_disk_is_reported_with_a_remedy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     data = data_in(write(tmp_path / "data", a=["one"]))
     convert = conversion_worker.convert
-    monkeypatch.setattr(conversion_worker, "convert", lambda part, _: convert(part, Path("/dev/full")))
+    monkeypatch.setattr(conversion_worker, "convert", lambda source, part, _: convert(source, part, Path("/dev/full")))
 
     with pytest.raises(EnvironmentProblem, match=r"No space left on device\): set ELASTIC_TRAIN_CACHE to a disk"):
         prepare(data, silent)

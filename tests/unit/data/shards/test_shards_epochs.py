@@ -296,6 +296,9 @@ def test_a_stream_of_one_row_for_each_reader_feeds_them_all(tmp_path, seed):
     assert [sum(rows[reader::4]) for reader in range(4)] == [1] * 4
 
 
+EARLIER_STREAM = Source(
+    kind="hub", name="", selection=Selection(column="messages"), is_chat=True, as_earlier_release=True
+)
 MALFORMED = [
     "[]",
     "null",
@@ -308,9 +311,9 @@ MALFORMED = [
 
 
 @pytest.mark.parametrize("is_streamed", [False, True])
-def test_a_string_that_is_no_conversation_trains_as_plain_text_with_a_note(tmp_path, monkeypatch, caplog, is_streamed):
+def test_earlier_runs_train_a_string_that_is_no_conversation_as_text(tmp_path, monkeypatch, caplog, is_streamed):
     notes = set()
-    monkeypatch.setattr(read_monitor.current(), "note", notes.add)
+    monkeypatch.setattr(read_monitor.current(), "note", lambda text, topic="": notes.add(text))
     monkeypatch.setattr(packing, "_logged_faults", set())
     tokenizer = word_tokenizer(tmp_path / "tokenizer", 20)
     (tokenizer / "chat_template.jinja").write_text("{% for m in messages %}{{ m.content }} w9 {% endfor %}")
@@ -319,11 +322,11 @@ def test_a_string_that_is_no_conversation_trains_as_plain_text_with_a_note(tmp_p
     file = write_records(tmp_path / "data" / "a.jsonl", rows, column="messages")
     config = config_of(tokenizer, dataset=str(file), dataset_column="messages")
     data = pin_data(config)
+    source = replace(data.training[0], as_earlier_release=True)
     if is_streamed:
-        stream = replace(data.training[0], kind="hub", name=str(file.parent), files=(), shards=1)
-        data = replace(data, training=(stream,))
+        source = replace(source, kind="hub", name=str(file.parent), files=(), shards=1)
 
-    (loader,) = loaders_of(config, data)
+    (loader,) = loaders_of(config, replace(data, training=(source,)))
 
     learned = {label for _, labels in take(loader, 2) for label in labels.flatten().tolist()}
     # Neither the question counts, nor the first word of a text, which nothing precedes.
@@ -334,10 +337,10 @@ def test_a_string_that_is_no_conversation_trains_as_plain_text_with_a_note(tmp_p
     assert caplog.text.count("is read as plain text") <= 2
 
 
-def test_prose_in_a_streamed_column_of_messages_is_packed_as_any_text(tmp_path, tokenizer):
+def test_earlier_runs_pack_prose_in_a_streamed_column_of_messages_as_any_text(tmp_path, tokenizer):
     file = write_records(tmp_path / "data" / "a.jsonl", ["w7 w8 w9 " * 7, "w5 w6 " * 9, None], column="messages")
     config = config_of(tokenizer)
-    stream = Source(kind="hub", name=str(file.parent), selection=Selection(column="messages"), seed=0, shards=1)
+    stream = replace(EARLIER_STREAM, name=str(file.parent), seed=0, shards=1)
 
     def inputs(is_chat):
         source = replace(stream, is_chat=is_chat, chat_template="{{ messages }}" * is_chat, begins_as_prompts=True)
@@ -347,22 +350,22 @@ def test_prose_in_a_streamed_column_of_messages_is_packed_as_any_text(tmp_path, 
     assert inputs(is_chat=True) == inputs(is_chat=False)
 
 
-def test_a_conversation_among_malformed_strings_stays_one(tmp_path):
+def test_earlier_runs_keep_a_conversation_among_malformed_strings(tmp_path):
     rows = (*MALFORMED, json.dumps([{"from": "gpt", "value": "7"}]))
     (tmp_path / "a.jsonl").write_text("".join(f"{json.dumps({'messages': row})}\n" for row in rows))
-    stream = Source(kind="hub", name=str(tmp_path), selection=Selection(column="messages"), is_chat=True)
+    stream = replace(EARLIER_STREAM, name=str(tmp_path))
 
     texts = [document.text for document in open_documents(stream, 1).shard(0).documents(ShardPosition())]
 
     assert texts == [*MALFORMED, '[{"role":"assistant","content":"7"}]']
 
 
-def test_a_malformed_list_of_messages_in_a_stream_is_an_error(tmp_path):
+def test_earlier_runs_fail_on_a_malformed_list_of_messages_in_a_stream(tmp_path):
     rows = ([{"role": "assistant", "content": "7"}], [{"role": "user", "content": None}])
     (tmp_path / "a.jsonl").write_text("".join(f"{json.dumps({'messages': row})}\n" for row in rows))
-    stream = Source(kind="hub", name=str(tmp_path), selection=Selection(column="messages"), is_chat=True)
+    stream = replace(EARLIER_STREAM, name=str(tmp_path))
 
-    with pytest.raises(DataError, match='record 2 has no conversation in its "messages" field'):
+    with pytest.raises(DataError, match='record 2: message 1 has no "content"'):
         list(open_documents(stream, 1).shard(0).documents(ShardPosition()))
 
 

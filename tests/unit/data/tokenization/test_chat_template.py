@@ -15,9 +15,10 @@ from transformers import AutoTokenizer
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data.host_cache.corpus import ensure_corpus
+from elastic_train.data.sources import Source, with_template
 from elastic_train.data.tokenization.chat_template import ChatTemplate
-from elastic_train.data.tokenization.encoder import Encoder, chat_template_of
-from elastic_train.data.tokenization.tokenizer import copy_tokenizer, export_tokenizer
+from elastic_train.data.tokenization.encoder import Encoder
+from elastic_train.data.tokenization.tokenizer import copy_tokenizer, export_tokenizer, stored_template
 from tests.support.chat_templates import CHATML, CONVERSATIONS, QWEN3, SPECIAL, STYLES, chat, expected, untagged
 from tests.support.mutations import fuzz
 
@@ -207,21 +208,19 @@ def test_run_and_export_keep_the_template_that_transformers_chooses(
     export_tokenizer(tmp_path / "run", tmp_path / "out")
 
     for copy in (folder, tmp_path / "run", tmp_path / "out"):
-        assert chat_template_of(copy) == AutoTokenizer.from_pretrained(copy).get_chat_template() == "für"
+        assert stored_template(copy) == AutoTokenizer.from_pretrained(copy).get_chat_template() == "für"
 
 
 @pytest.mark.parametrize(
     ("in_config", "complaint"),
     [
-        (None, "has no default one: set model.hf_assets_path"),
-        ([{"name": "rag", "template": "a"}], "has no default one"),
         ("a\n{% for %}", r"does not compile \(line 2: .*: repair it"),
         ("{{ a | unknown }}", "does not compile .*No filter named 'unknown'"),
         ("{% break %}", "does not compile"),
     ],
 )
-def test_a_missing_or_broken_template_is_refused(folder: Path, in_config: Any, complaint: str) -> None:
+def test_a_broken_template_is_refused(folder: Path, in_config: Any, complaint: str) -> None:
     store(folder, in_config)
 
     with pytest.raises(EnvironmentProblem, match=complaint):
-        chat_template_of(folder)
+        with_template(Source(kind="json", name="chats", is_chat=True), folder)

@@ -1,0 +1,349 @@
+"""The layouts in which people keep data for fine-tuning, and the example that a record of each stands for.
+
+The meanings are those of TRL, LLaMA-Factory, axolotl and OpenAI's format. Each field is taken out of a copy of its
+record as it is used, so what is left over is exactly what the user must be told about.
+
+The samples of stored runs rely on these rules.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from elastic_train.data.files.conversations import CHAT_COLUMN, NOTHING, ROLES, looks_like_conversation, messages_of
+from elastic_train.data.findings import Finding, Kind
+from elastic_train.data.selection import Selection, listed
+
+Message = dict[str, Any]
+
+_COMPLETION = "prompt,completion"
+LAYOUTS = (
+    CHAT_COLUMN,
+    "conversations",
+    "conversation",
+    "segments",
+    _COMPLETION,
+    "instruction,input,output",
+    "instruction,context,response",
+    "instruction,input,response",
+    "question,context,answer",
+    "question,response",
+    "prompt,response",
+    "query,response",
+    "input,output",
+)
+"""The values of ``dataset_column`` that are tried for records without a text."""
+PREFERENCES = (("chosen", "rejected"), ("preferred_output", "non_preferred_output"), ("completions", "labels"))
+_VERDICTS = ("label", "kto_tag")
+"""Say whether an answer is good or bad, if they are true or false."""
+_OPTIONAL = ("input", "context")
+"""Between a question and its answer."""
+_SYSTEM = ("system", "system_prompt")
+_TOOLS = ("tools", "functions")
+_HISTORY, _DOCUMENTS, _VARIABLES = "history", "documents", "chat_template_kwargs"
+_BESIDE = (*_SYSTEM, *_TOOLS, _HISTORY, _DOCUMENTS, _VARIABLES, *_VERDICTS)
+
+_CALL_ROLES = ("function_call", "tool_call")
+_ROLES = {
+    **dict.fromkeys(("model", "chatgpt", "bing", "bard"), "assistant"),
+    **dict.fromkeys(("function", "function_response", "tool_response", "ipython"), "tool"),
+}
+_MARKS = {"weight": 0, "loss_weight": 0, "train": 0, "training": 0, "loss": 0, "loss_mask": 0, "masked": 1}
+"""Fields of a message, each with the value that keeps it out of the loss."""
+
+
+class Conversation(NamedTuple):
+    """Messages for a chat template."""
+
+    messages: list[Message]
+    trained: list[bool]
+    """For each message, whether it counts in the loss."""
+    variables: dict[str, Any]
+    """What else the template gets, such as ``tools``."""
+
+
+class Segments(NamedTuple):
+    """A text that needs no chat template."""
+
+    parts: list[tuple[str, bool]]
+    """Each with whether it counts in the loss."""
+    is_literal: bool = False
+    """Whether it brings its own special tokens. Otherwise it gets those of a document."""
+
+
+Example = Conversation | Segments
+
+
+def required_fields(column: str) -> list[str]:
+    """Return the fields that a record needs for a value of ``dataset_column``."""
+    names = _fields(column)
+    return [name for number, name in enumerate(names) if name not in _OPTIONAL or number in (0, len(names) - 1)]
+
+
+def has_fields(fields: Collection[str], column: str) -> bool:
+    """Return whether these fields suffice for a value of ``dataset_column``. A name may itself have a comma."""
+    return column in fields or all(name in fields for name in required_fields(column))
+
+
+def readable_fields(column: str) -> set[str]:
+    """Return the fields whose values ``example_of`` may look at."""
+    return {column, *_BESIDE, *(name for layout in (column, *LAYOUTS) for name in _fields(layout))}
+
+
+def _fields(column: str) -> list[str]:
+    return [name.strip() for name in column.split(",")]
+
+
+def layouts_with(fields: Collection[str]) -> list[str]:
+    """Return the layouts that these fields suffice for. Whole conversations come first, then what reads the most."""
+    fitting = [layout for layout in LAYOUTS if has_fields(fields, layout)]
+    return sorted(fitting, key=lambda layout: ("," in layout, -sum(name in fields for name in _fields(layout))))
+
+
+def preference_fields(record: Mapping[str, Any]) -> list[str]:
+    """Return the fields that tell good answers from bad ones."""
+    verdicts = [name for name in _VERDICTS if str(record.get(name)).lower() in ("true", "false")]
+    pairs = [name for pair in PREFERENCES if all(name in record for name in pair) for name in pair]
+    return pairs or (verdicts if layouts_with(record) else [])
+
+
+def unused_note(selection: Selection, unused: Collection[str]) -> str:
+    """Return the note on fields that have no effect, with advice if they are part of another layout."""
+    note = f"the field{'s' * (len(unused) > 1)} {listed(sorted(unused))} of its records "
+    note += f"{'are' if len(unused) > 1 else 'is'} not used"
+    fields = {*unused, *required_fields(selection.column)}
+    if any(fields.issuperset(pair) for pair in PREFERENCES):
+        return f"{note}: a run does not learn from preferences, but only to write what it reads"
+    layout = next(iter(layouts_with(fields)), selection.column)
+    if not fields.isdisjoint(_VERDICTS):
+        return note + ": if some answers are marked as bad, remove those records" * (layout in LAYOUTS)
+    if set(_fields(layout)).isdisjoint(unused):
+        return note
+    return f'{note}: to train on answers behind their questions, set {selection.key}_column = "{layout}"'
+
+
+def example_of(
+    record: Mapping[str, Any], selection: Selection, found: list[Finding]
+) -> tuple[Example | None, Collection[str]]:
+    """Return what a record teaches, or None if it is empty; and its fields that have no effect.
+
+    Args:
+        found: gets what else is surprising.
+
+    Raises:
+        ValueError: it is malformed; the message says why, and what to do.
+    """
+    fields = {name: value for name, value in record.items() if value not in NOTHING}
+    names = _names(record, fields, selection)
+    values = [fields.pop(name, None) for name in names]
+    try:
+        if values[-1] is None:
+            return None, fields
+        example = _whole(values[0], found) if len(names) == 1 else _answered(names, values, fields, found)
+        return (_with_context(example, fields) if isinstance(example, Conversation) else example), fields
+    except RecursionError as error:
+        raise ValueError("the record is nested too deeply: remove it") from error
+
+
+def _names(record: Mapping[str, Any], filled: Mapping[str, Any], selection: Selection) -> list[str]:
+    """Return the fields to read. A file that was joined from several datasets has several layouts."""
+    column = selection.column
+    names = [column] if column in record else _fields(column)
+    if names[-1] not in filled and column in LAYOUTS and not preference_fields(filled):
+        for layout in layouts_with(filled):
+            if "," in layout or _is_messages(filled[layout]) or _is_segments(filled[layout]):
+                return _fields(layout)
+    if not has_fields(record, column):
+        raise ValueError(selection.lacks_column("field", record))
+    return names
+
+
+def _whole(value: Any, found: list[Finding]) -> Example:
+    """Return the example in a single field."""
+    if _is_segments(parts := parsed(value)):
+        return Segments([(part["text"], bool(part["label"])) for part in parts], is_literal=True)
+    try:
+        return _conversation(parts if isinstance(parts, list) else value, found)
+    except ValueError as error:
+        if not isinstance(value, str):
+            raise
+        found[:] = [Finding(Kind.NO_CONVERSATION, str(error))]
+        return Segments([(value, True)])
+
+
+def is_conversation(text: str) -> bool:
+    """Return whether a text is the JSON of a valid example."""
+    found: list[Finding] = []
+    _whole(text, found)
+    return all(kind != Kind.NO_CONVERSATION for kind, _ in found)
+
+
+def _is_segments(value: Any) -> bool:
+    """Return whether a value is in axolotl's format without a template."""
+    return (
+        isinstance(value, list)
+        and bool(value)
+        and all(isinstance(part, dict) and part.keys() == {"label", "text"} for part in value)
+        and all(isinstance(part["text"], str) and part["label"] in (0, 1) for part in value)
+    )
+
+
+def _answered(names: list[str], values: list[Any], fields: dict[str, Any], found: list[Finding]) -> Example:
+    """Return the example of a question and its answer. Only the answer counts in the loss."""
+    *asked, answer = values
+    asked = [value for value in asked if value is not None]
+    if ",".join(names) == _COMPLETION and not any(map(_is_messages, values)):
+        return Segments([*((text_of(value), False) for value in asked), (text_of(answer), True)])
+    if not any(map(_is_messages, asked)):
+        asked = ["\n".join(map(text_of, asked))]
+    messages: list[Message] = []
+    trained: list[bool] = []
+    history = parsed(fields.get(_HISTORY))
+    if isinstance(history, list) and all(isinstance(pair, list) and len(pair) == 2 for pair in history):
+        del fields[_HISTORY]
+        for pair in history:
+            messages += [
+                {"role": "user", "content": text_of(pair[0])},
+                {"role": "assistant", "content": text_of(pair[1])},
+            ]
+            trained += [False, True]
+    for number, value in enumerate((*asked, answer)):
+        is_answer = number == len(asked)
+        if _is_messages(value):
+            part = _conversation([value] if isinstance(value, dict) else value, found)
+        else:
+            part = _conversation([{"role": "assistant" if is_answer else "user", "content": text_of(value)}], found)
+        messages += part.messages
+        trained += [is_answer and counts for counts in part.trained]
+    return Conversation(messages, trained, {})
+
+
+def _is_messages(value: Any) -> bool:
+    first = value[0] if isinstance(value, list) and value else value
+    if isinstance(first, str) and first is not value:
+        # datasets stores messages with fields of varying types as JSON.
+        first = parsed(first)
+    if isinstance(first, dict):
+        return "role" in first or ("from" in first and "value" in first)
+    return isinstance(value, str) and value.lstrip().startswith("[") and looks_like_conversation(value)
+
+
+def text_of(value: Any) -> str:
+    """Return a text as it is, and any other value as JSON."""
+    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+
+
+def parsed(value: Any) -> Any:
+    """Return the list or object that a text is the JSON of, or else the value itself. CSV has only texts."""
+    if isinstance(value, str) and value.lstrip().startswith(("[", "{")):
+        with suppress(ValueError, RecursionError):
+            return json.loads(value)
+    return value
+
+
+def _conversation(value: Any, found: list[Finding]) -> Conversation:
+    messages: list[Message] = []
+    trained: list[bool] = []
+    for message in messages_of(value, lambda fields: _tidied(fields, found)):
+        is_call = message["role"].strip().lower() in _CALL_ROLES
+        if is_call:
+            message.update(_call_in(message["content"], found), role="assistant")
+        if message["role"] not in ROLES:
+            message["role"] = _ROLES.get(message["role"].strip().lower(), message["role"])
+        if message["role"] not in ROLES:
+            found.append(Finding(Kind.OTHER_ROLE, message["role"]))
+        counts = _take_marks(message)
+        continues = is_call and messages and messages[-1]["role"] == "assistant" and trained[-1] == counts
+        if continues and message.keys() == {"role", "content", "tool_calls"} and not message["content"]:
+            messages[-1]["tool_calls"] = [*messages[-1].get("tool_calls", ()), *message["tool_calls"]]
+        else:
+            messages.append(message)
+            trained.append(counts)
+    return Conversation(messages, trained, {})
+
+
+def _tidied(value: Any, found: list[Finding]) -> Any:
+    """Return a message without its empty fields, and with its calls as templates expect them. Nulls within stay."""
+    if not isinstance(value, dict):
+        return value
+    message = {name: item for name, item in value.items() if item is not None}
+    if len(message) == 2 and isinstance(message.get("content"), str):
+        return message
+    if calls := parsed(message.pop("tool_calls", None) or message.pop("function_call", None)):
+        message["tool_calls"] = list(_wrapped(calls))
+    content = message.get("content", "")
+    parts = [part for part in content if isinstance(part, dict)] if isinstance(content, list) else []
+    if any(part.keys() & {"type", "text"} for part in parts):
+        others = {name for part in parts for name, item in part.items() if item is not None} - {"type", "text"}
+        found += [Finding(Kind.UNUSED_MESSAGE_FIELD, f"content.{name}") for name in sorted(others)]
+    elif message.get("role") in ("tool", "function") and not isinstance(content, str):
+        message["content"] = text_of(content)
+    return message
+
+
+def _wrapped(functions: Any) -> Iterator[Any]:
+    """Yield calls, or descriptions of tools, in OpenAI's form. ShareGPT has only what belongs under "function"."""
+    for item in map(parsed, functions if isinstance(functions, list) else [functions]):
+        if isinstance(item, dict) and "name" in item and "function" not in item:
+            outer = {name: item[name] for name in ("id", "type") if name in item}
+            inner = {name: value for name, value in item.items() if name not in outer}
+            yield {"type": "function", **outer, "function": inner}
+        else:
+            yield item
+
+
+def _call_in(text: str, found: list[Finding]) -> Message:
+    """Return the fields of an answer for ShareGPT's call, whose text is JSON, perhaps after a thought."""
+    thought, end, call = text.rpartition("</think>")
+    calls = list(_wrapped(parsed(call)))
+    if calls and all(isinstance(call, dict) and "function" in call for call in calls):
+        return {"content": thought + end, "tool_calls": calls}
+    found.append(Finding(Kind.BAD_CALL))
+    return {}
+
+
+def _take_marks(message: Message) -> bool:
+    """Return whether a message counts in the loss. A mark that cannot be obeyed, such as a weight of 0.5, stays."""
+    counts = is_answer = message["role"] == "assistant"
+    for name in _MARKS.keys() & message.keys():
+        if message[name] == _MARKS[name]:
+            counts = False
+            del message[name]
+        elif is_answer and message[name] == 1 - _MARKS[name]:
+            del message[name]
+    return counts
+
+
+def _with_context(conversation: Conversation, fields: dict[str, Any]) -> Conversation:
+    """Add what a record has beside its messages, and remove that from ``fields``."""
+    messages, trained, variables = conversation
+    for name in _SYSTEM:
+        if isinstance(system := fields.get(name), str):
+            if messages[0]["role"] != "system":
+                messages.insert(0, {"role": "system", "content": system})
+                trained.insert(0, False)
+            if messages[0]["content"] == system:
+                del fields[name]
+    if isinstance(more := parsed(fields.get(_VARIABLES)), dict):
+        del fields[_VARIABLES]
+        variables |= {name: value for name, value in more.items() if value not in NOTHING}
+    if isinstance(documents := parsed(fields.get(_DOCUMENTS)), list):
+        del fields[_DOCUMENTS]
+        variables[_DOCUMENTS] = documents
+    for name in _TOOLS:
+        if name in fields and "tools" not in variables:
+            tools = list(_wrapped(parsed(fields[name])))
+            if all(isinstance(tool, dict) for tool in tools):
+                del fields[name]
+                variables |= {"tools": tools} if tools else {}
+    return conversation
+
+
+def contents_of(example: Example) -> list[str]:
+    """Return the texts in an example."""
+    if isinstance(example, Segments):
+        return [text for text, _ in example.parts]
+    return [message["content"] for message in example.messages]
