@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, Literal
 
 import click
 
@@ -16,6 +16,7 @@ from elastic_train.config import ConfigError, Loaded, RunConfig, load_config
 from elastic_train.config.accelerator_limits import shared_torch_note
 from elastic_train.config.key_conditions import notes_on_cpu, remark
 from elastic_train.config.keys import ENVIRONMENT, Key, keys, sections, value_text
+from elastic_train.config.length import FindLength, Length
 from elastic_train.storage.store_path import Location
 
 USUAL_KEYS = (
@@ -23,6 +24,7 @@ USUAL_KEYS = (
     "model.hf_assets_path",
     "training.dataset",
     "training.steps",
+    "training.epochs",
     "training.seq_len",
     "training.local_batch_size",
     "optimizer.lr",
@@ -166,7 +168,12 @@ def _is_value(word: str) -> bool:
 
 
 def load(
-    config: Location, flags: Mapping[str, str | None], *, is_users: bool = True, resumed: Location | None = None
+    config: Location,
+    flags: Mapping[str, str | None],
+    *,
+    is_users: bool = True,
+    resumed: Location | None = None,
+    find_length: FindLength | None = None,
 ) -> Loaded:
     """Load a config file with the flags applied, and add the notes on this machine and on the outer optimizer.
 
@@ -175,7 +182,8 @@ def load(
     Raises:
         ConfigError: it is wrong.
     """
-    loaded = load_config(config, given_flags(flags), os.environ, is_users=is_users, resumed=resumed)
+    given = given_flags(flags)
+    loaded = load_config(config, given, os.environ, is_users=is_users, resumed=resumed, find_length=find_length)
 
     from elastic_train.replica.own_code.inspection import inspected
 
@@ -183,6 +191,22 @@ def load(
     device_notes = notes_on_cpu(loaded.config) if _on_cpu(loaded.config) else ()
     torch_notes = filter(None, [shared_torch_note(loaded.config)])
     return replace(loaded, notes=(*loaded.notes, *device_notes, *torch_notes)).with_outer_note()
+
+
+def length_finder(purpose: Literal["run", "plan", "job"], resume: Location | None = None) -> FindLength:
+    """Return what turns a config's epochs into steps: for a run on this machine, for a dry run, or for a job."""
+
+    def find(config: RunConfig) -> Length:
+        if config.training.epochs is None and resume is None:
+            return Length()
+
+        from elastic_train.orchestrator import run_length
+
+        if purpose == "job":
+            return run_length.length_for_job(config)
+        return (run_length.planned_length if purpose == "plan" else run_length.find_length)(config, resume)
+
+    return find
 
 
 def _on_cpu(config: RunConfig) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import os
 import re
 import tempfile
@@ -34,8 +33,8 @@ from elastic_train.config import (
     SourceConfig,
     load_config,
 )
-from elastic_train.config.derived import tokens_of_step
 from elastic_train.config.keys import source_lines, value_text
+from elastic_train.config.length import EPOCHS, STEPS
 from elastic_train.config.mixture import SOURCES, source_names, training_sources
 from elastic_train.config.model.files import CONFIG
 from elastic_train.config.model.flavors import FLAVORS, FOR_ANY_TOKENIZER
@@ -44,11 +43,12 @@ from elastic_train.config.model.schema import TRANSFORMERS, is_wrapped, model_ti
 from elastic_train.config.path_keys import names_data
 from elastic_train.data.input_checks import check_inputs, preview_holdout, source_warnings
 from elastic_train.data.run_data import describe_source
-from elastic_train.data.sources import STDLIB, Source, source_of
+from elastic_train.data.sources import STDLIB, Source, find_training_sources, source_of
 from elastic_train.data.tokenization.tokenizer import Tokenizer
 from elastic_train.machine_limits import usable_memory
 from elastic_train.observe.messages import size as size_text
 from elastic_train.orchestrator import visible_devices
+from elastic_train.orchestrator.run_length import length_of, source_sizes
 from elastic_train.orchestrator.store_runs import variables_left_here
 from elastic_train.replica.own_code.inspection import inspected
 from elastic_train.replica.weights.initial import find_initial_weights
@@ -59,7 +59,8 @@ from elastic_train.tools.planning.memory import needed_on_host
 _LARGE_DIM = 1024
 """From this width on, a model gets settings for accelerators."""
 _NODE_GPUS = 8
-_MOST_EPOCHS = 2
+_EPOCHS = 2
+"""Of a trained model, as in Tulu 3 (arXiv 2411.15124). With more, a model tends to memorize small data."""
 _FEWEST_FOR_GRACE = 3
 """With fewer replicas, no strict majority can leave one out."""
 _HOST = re.compile(r"(?:\[[^\[\]]*\]|[^\s,])+")
@@ -89,6 +90,8 @@ class InitAnswers:
     averaging: str = "updates"
     gpus: int | None = None
     steps: int | None = None
+    epochs: float | None = None
+    """If set, the config has these, and ``steps`` are only what its intervals are fitted to."""
     hosts: str = ""
     partition: str = ""
     image: str = ""
@@ -194,7 +197,34 @@ def first_config(answers: InitAnswers) -> FirstConfig:
     """
     check_store(answers)
     check_data(answers)
-    return _config_for(answers, _model_of(answers))
+    model = _model_of(answers)
+    answers, notes = _with_length(answers, model)
+    return _config_for(answers, model._replace(notes=[*model.notes, *notes]))
+
+
+def _with_length(answers: InitAnswers, model: _Model) -> tuple[InitAnswers, list[str]]:
+    """Return the answers with epochs and their steps, if the data is to decide the length, and notes."""
+    # The embedded corpus is for trials.
+    is_fine_tuning = answers.weights and set(answers.data) != {STDLIB}
+    if answers.steps or not (answers.epochs or is_fine_tuning):
+        return answers, []
+    config = _config_of(_entries(answers, model), model)
+    usual = config.training.steps
+    if any(map(answers.is_elsewhere, (*answers.data, answers.tokenizer))):
+        fitted = "the warm-up and the intervals suit" if answers.epochs else "the run has"
+        return answers, [f"the size of the data is unknown here, so {fitted} {usual:,} steps"]
+    if not answers.epochs and any(source.is_streamed for source in find_training_sources(config)):
+        return answers, [f"the size of streamed data is unknown, so the run has {usual:,} steps"]
+    sizes = source_sizes(config)
+    # The sources get equal shares of the tokens, so the smallest is repeated most.
+    epochs = answers.epochs or float(f"{_EPOCHS * min(sizes) * len(sizes) / sum(sizes):.2g}")
+    length = length_of(config, epochs, sizes)
+    notes = list(length.notes)
+    if not answers.epochs and epochs < _EPOCHS:
+        notes.append(f"that is {_EPOCHS} epochs of the smallest source: a model that rereads it often gets worse")
+    if not _gpus(answers, model) and (length.steps or 0) > usual:
+        notes.append(f"without a GPU that may take long: for a trial, repeat init with --force --steps {usual}")
+    return replace(answers, steps=length.steps, epochs=epochs), notes
 
 
 def _config_for(answers: InitAnswers, model: _Model) -> FirstConfig:
@@ -215,25 +245,14 @@ def _config_for(answers: InitAnswers, model: _Model) -> FirstConfig:
             notes.append(holdout.note(config, source))
     if len(checkable_sources) == len(sources) and not answers.is_elsewhere(answers.tokenizer):
         notes += check_inputs(config)
-        if answers.weights and not answers.steps:
-            steps = _steps_without_overfitting(config, list(checkable_sources.values()))
-            if steps < config.training.steps:
-                note = f"the data is small, so the run has only {steps} steps: a model that rereads it often gets worse"
-                return _config_for(replace(answers, steps=steps), model._replace(notes=[*model.notes, note]))
     else:
         notes += source_warnings(config, list(checkable_sources.values()))
+    if answers.epochs:
+        comment = "Passes over the data. The warm-up and the intervals below count steps, and suit this length."
+        entries = [_Entry(EPOCHS, answers.epochs, comment) if entry.key == STEPS else entry for entry in entries]
     return FirstConfig(
         _text(entries), list(_reads(answers, config, checkable_sources)), [*notes, *_notes(answers, config)]
     )
-
-
-def _steps_without_overfitting(config: RunConfig, sources: list[Source]) -> int:
-    """Return the steps in which the run reads its smallest source a few times, if all have equal weights."""
-    from elastic_train.data.size_estimate import estimated_sizes
-
-    sizes = [*filter(None, estimated_sizes(sources, Path(config.model.hf_assets_path), config.training.seq_len))]
-    of_source = tokens_of_step(config) * config.orchestrator.replicas / len(sources)
-    return math.ceil(_MOST_EPOCHS * min(sizes) / of_source) if sizes else config.training.steps
 
 
 def averaging_advice(answers: InitAnswers) -> str:
@@ -348,7 +367,7 @@ def _training(answers: InitAnswers, model: _Model) -> Iterator[_Entry]:
     recipe, is_large = _recipe(answers, model), model.is_large
     steps = answers.steps or recipe.steps
     yield from _data(answers.sources())
-    yield _Entry("training.steps", steps)
+    yield _Entry(STEPS, steps)
     yield _Entry("training.seq_len", recipe.seq_len)
     yield _Entry("training.local_batch_size", recipe.batch, "Sequences of each rank in one step.")
     yield _Entry("optimizer.lr", float(f"{recipe.lr:.1e}"), "A starting value.")

@@ -17,6 +17,7 @@ from elastic_train.cli.suggestions import command_line
 from elastic_train.config import ConfigError, EnvironmentProblem
 from elastic_train.config.model.flavors import FLAVORS, Flavor
 from elastic_train.config.model.schema import TRANSFORMERS
+from elastic_train.number_flags import FiniteFloat
 
 if TYPE_CHECKING:
     from elastic_train.cli.first_config import InitAnswers
@@ -91,6 +92,12 @@ class _Family(click.Choice[str]):
     "--gpus", type=click.IntRange(min=0), metavar="N", help="Accelerators of each replica. [default: by size]"
 )
 @click.option("--steps", type=click.IntRange(min=1), metavar="N", help="Training steps. [default: by size]")
+@click.option(
+    "--epochs",
+    type=FiniteFloat(min=0, min_open=True),
+    metavar="N",
+    help="Passes over the data, in place of --steps. [default: 2 with --weights and --data, if its size is known]",
+)
 @click.option("--hosts", metavar="A,B,...", help="ssh: the hosts.")
 @click.option("--partition", help="slurm: the partition.")
 @click.option("--image", help="kubernetes, skypilot: container image with elastic_train.")
@@ -154,6 +161,8 @@ def _with_last_values(answers: InitAnswers) -> InitAnswers:
 
 
 def _check_flags(answers: InitAnswers) -> None:
+    if answers.steps and answers.epochs:
+        raise click.UsageError("--steps and --epochs both give the run's length: leave one out")
     if answers.weights and (answers.size or answers.model not in ("", TRANSFORMERS)):
         raise click.UsageError(f"--weights decides the model: leave out --{'size' if answers.size else 'model'}")
     if answers.model == TRANSFORMERS and not answers.weights:

@@ -10,10 +10,10 @@ from typing import Any
 
 import click
 
-from elastic_train.cli.config_flags import ConfigCommand, given_flags, load
+from elastic_train.cli.config_flags import ConfigCommand, given_flags, length_finder, load
 from elastic_train.cli.console import ignore_write_errors
 from elastic_train.cli.path_arguments import CONFIG, FOLDER, FOLDER_OR_URL, resolve_path
-from elastic_train.cli.train_commands import inherited_keys, load_named
+from elastic_train.cli.train_commands import keys_left_open, load_named
 from elastic_train.config import RunConfig
 from elastic_train.number_flags import FiniteFloat
 from elastic_train.storage.store_path import is_url, location
@@ -186,7 +186,7 @@ def _manifests(
     """
     if resume is not None and is_url(resume):
         resume = str(FOLDER_OR_URL.convert(resume, None, None))
-    loaded, name = load_named(config, None if resume is None else location(resume), flags)
+    loaded, name = load_named(config, None if resume is None else location(resume), flags, length_finder("job"))
 
     from elastic_train.orchestrator.scheduler.kubernetes.manifests import manifest_notes, manifests, write
     from elastic_train.orchestrator.scheduler.kubernetes.objects import to_yaml
@@ -195,7 +195,7 @@ def _manifests(
         loaded.config,
         name,
         resume=resume,
-        left_open=() if resume is None else inherited_keys(loaded),
+        left_open=keys_left_open(loaded, resumes=resume is not None),
         code=loaded.code,
         monitoring_namespace=monitoring_namespace,
         with_namespace=not existing_namespace,
@@ -227,7 +227,7 @@ def _simulate(config: Path, **flags: Any) -> int:
     """
     options = {flag.name: flags.pop(flag.name) for flag in SIMULATION_FLAGS}
     options = {name: resolve_path(value) if isinstance(value, Path) else value for name, value in options.items()}
-    loaded = load(config, flags)
+    loaded = load(config, flags, find_length=length_finder("run"))
 
     from elastic_train.tools.simulation.simulate import simulate
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 from collections.abc import Mapping
@@ -12,13 +13,14 @@ from typing import TYPE_CHECKING
 import click
 
 from elastic_train.cli import caller
-from elastic_train.cli.config_flags import ConfigCommand, load
+from elastic_train.cli.config_flags import ConfigCommand, length_finder, load
 from elastic_train.cli.console import VERBOSE_HELP, ignore_write_errors
 from elastic_train.cli.model_commands import write_weights
 from elastic_train.cli.path_arguments import CONFIG, FOLDER, FOLDER_OR_URL, examples
 from elastic_train.cli.repeated_flags import override_notes
 from elastic_train.cli.suggestions import PROGRAM, command_line
 from elastic_train.config import EnvironmentProblem, Loaded, RunConfig, load_config
+from elastic_train.config.length import FindLength
 from elastic_train.config.outer_settings import MERGE_ALPHA, OPEN_KEYS
 from elastic_train.process_setup import stderr_to
 from elastic_train.storage.store_path import Location, StorePath, StoreRefused
@@ -73,17 +75,20 @@ def _run(
     """
     if not dry_run:
         ignore_write_errors()
+    find_length = length_finder("plan" if dry_run else "run", resume)
     if config is not None or resume is not None:
-        loaded, name = load_named(config, resume, flags)
+        loaded, name = load_named(config, resume, flags, find_length)
     else:
-        loaded, name = load(examples()[_EXAMPLE], flags, is_users=False), _EXAMPLE
+        loaded, name = load(examples()[_EXAMPLE], flags, is_users=False, find_length=find_length), _EXAMPLE
         note = f"no CONFIG was named, so this is the example {_EXAMPLE}; {PROGRAM} init writes a config of your own"
         loaded = replace(loaded, notes=(note, *loaded.notes))
     loaded = replace(loaded, notes=(*override_notes(click.get_current_context()), *loaded.notes))
     return _show_plan(loaded, run_dir, resume) if dry_run else _train(loaded, name, run_dir, resume, verbose=verbose)
 
 
-def load_named(config: Path | None, resume: Location | None, flags: Mapping[str, str | None]) -> tuple[Loaded, str]:
+def load_named(
+    config: Path | None, resume: Location | None, flags: Mapping[str, str | None], find_length: FindLength
+) -> tuple[Loaded, str]:
     """Return the config and the name of a run: those of CONFIG, or else of the run that it resumes.
 
     Raises:
@@ -93,14 +98,14 @@ def load_named(config: Path | None, resume: Location | None, flags: Mapping[str,
     if resume is None:
         if config is None:
             raise click.UsageError("name a CONFIG, or with --resume a run whose config to take")
-        return load(config, flags), config.stem
+        return load(config, flags, find_length=find_length), config.stem
 
     from elastic_train.orchestrator.resume_candidates import resumed_run, start_of
 
     if isinstance(resume, StorePath):
         resume.require()
     if config is not None:
-        loaded = load(config, flags, resumed=_inherited_from(resume))
+        loaded = load(config, flags, resumed=_inherited_from(resume), find_length=find_length)
         if flags["checkpoint__load_step"] is None:
             loaded = _without_stale_step(loaded, resume)
         # A run's stored config does not have its name.
@@ -113,7 +118,7 @@ def load_named(config: Path | None, resume: Location | None, flags: Mapping[str,
     # An earlier release stored a step that it ignored.
     flags = {**flags, "checkpoint__load_step": flags["checkpoint__load_step"] or "-1"}
     stored = folder / "config.toml"
-    return load(stored, flags, resumed=stored), start_of(folder).name or folder.name
+    return load(stored, flags, resumed=stored, find_length=find_length), start_of(folder).name or folder.name
 
 
 def _without_stale_step(loaded: Loaded, resume: Location) -> Loaded:
@@ -131,8 +136,10 @@ def _without_stale_step(loaded: Loaded, resume: Location) -> Loaded:
     return replace(loaded, config=config, notes=(*loaded.notes, note))
 
 
-def inherited_keys(loaded: Loaded) -> set[str]:
-    """Return the keys that a resuming job leaves to its controller. Only that is sure to see the resumed run."""
+def keys_left_open(loaded: Loaded, *, resumes: bool) -> set[str]:
+    """Return the keys that a job leaves to its controller. Only that is sure to see the resumed run and the data."""
+    if not resumes and loaded.config.training.epochs is None:
+        return set()
     # validation.enable follows from the holdout, which is always that of the resumed run.
     return {*OPEN_KEYS, "diloco.outer_nesterov", MERGE_ALPHA, "validation.enable"} - loaded.named
 
@@ -167,7 +174,7 @@ def _submit(
 
     With --resume and without CONFIG, continue with that run's own config.
     """
-    loaded, name = load_named(config, resume, flags)
+    loaded, name = load_named(config, resume, flags, length_finder("job"))
 
     from elastic_train.orchestrator.scheduler.slurm import controller_job
 
@@ -175,7 +182,7 @@ def _submit(
         click.echo(controller_job.describe(loaded.config, name=name, run_dir=run_dir, resume=resume), nl=False)
         return 0
     ignore_write_errors()
-    left_open = () if resume is None else inherited_keys(loaded)
+    left_open = keys_left_open(loaded, resumes=resume is not None)
     job, folder = controller_job.submit(loaded.config, name=name, run_dir=run_dir, resume=resume, left_open=left_open)
     for note in loaded.notes:
         click.echo(note)
@@ -212,7 +219,8 @@ def run_controller_job(config: Path, run_dir: Path, resume: Location | None, cod
         if loaded.config.checkpoint.last_save_in_hf and isinstance(finished, Path) and not (finished / "hf").exists():
             click.echo("\n".join(_write_hf(finished)))
         return 0
-    loaded = load_config(config, {}, os.environ, resumed=_inherited_from(job_run.resume)).with_outer_note()
+    resumed, find_length = _inherited_from(job_run.resume), length_finder("run", job_run.resume)
+    loaded = load_config(config, {}, os.environ, resumed=resumed, find_length=find_length).with_outer_note()
     loaded = inspected(loaded, resumes=job_run.resume is not None, code=code.read_bytes() if code else b"")
     if job_run.resumes_own:
         # The step is one of the run that the user named, and the job has trained beyond it.
@@ -228,6 +236,7 @@ def _has_finished(run_dir: Location, config: RunConfig) -> bool:
     """Return whether a run has trained to the end."""
     from elastic_train.orchestrator.resume_candidates import checkpoint_folder
     from elastic_train.replica.checkpoint.storage import checkpoints_in, step_folders, valid_checkpoints
+    from elastic_train.run_state.lineage import stored_settings
     from elastic_train.run_state.run_log import read_events_state
     from elastic_train.run_state.state import RunState
 
@@ -236,10 +245,13 @@ def _has_finished(run_dir: Location, config: RunConfig) -> bool:
     # The controller was stopped at the very end, or its log has gone with its machine. No run can resume from a
     # checkpoint of the last step.
     folder = checkpoint_folder(run_dir, config.checkpoint.folder)
-    if all(step < config.training.steps for step, _ in checkpoints_in(folder)):
+    steps = config.training.steps
+    if config.training.epochs is not None:
+        steps = stored_settings(run_dir, "training").get("steps", math.inf)
+    if all(step < steps for step, _ in checkpoints_in(folder)):
         return False
     newest = next(valid_checkpoints(step_folders(folder), [], full=False), None)
-    return newest is not None and newest.info.step >= config.training.steps
+    return newest is not None and newest.info.step >= steps
 
 
 def _train(
@@ -258,7 +270,15 @@ def _train(
     view = _view(loaded.config, verbose=verbose)
     view.subscribers.append(caller.on_event)
     end = run(
-        loaded.config, loaded.notes, name=name, run_dir=run_dir, resume=resume, view=view, job=job, code=loaded.code
+        loaded.config,
+        loaded.notes,
+        name=name,
+        run_dir=run_dir,
+        resume=resume,
+        view=view,
+        job=job,
+        code=loaded.code,
+        epochs=loaded.epochs,
     )
     exported = []
     if end.status == "succeeded" and loaded.config.checkpoint.last_save_in_hf:

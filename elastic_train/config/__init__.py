@@ -15,6 +15,7 @@ This package does not import torch, so that config errors appear at once.
 - ``load``: from file, flags and environment to a checked config
 - ``toml_text``: reads TOML as editors save it; names the cause of a syntax error
 - ``layers``: values with their origins; reads ``training.sources``
+- ``length``: ``training.steps`` or ``training.epochs``
 - ``torchtitan_names``: keys that other torchtitan releases renamed or removed
 - ``defaults``: defaults that give way to the user's values
 - ``outer_settings``: chooses the outer optimizer's settings, and how much of the steps beside a sync a replica keeps

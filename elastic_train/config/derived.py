@@ -77,6 +77,7 @@ _LATER = (
     "training.sources",
     "training.shuffle_seed",
     "training.loss",
+    "training.epochs",
     *(f"model.{key}" for key in CARRIED_KEYS),
     "optimizer.decay_norms_and_embeddings",
     "optimizer.stochastic_rounding",

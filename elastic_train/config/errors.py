@@ -9,6 +9,8 @@ from collections.abc import Iterable
 _MIN_SIMILARITY = 0.6
 _MAX_LENGTH = 200
 _OPPOSITES = ("disable", "no_")
+# What other trainers call a key.
+_OTHER_NAMES = dict.fromkeys(("num_train_epochs", "num_epochs", "n_epochs", "max_epochs", "epoch"), "epochs")
 
 
 class ConfigError(Exception):
@@ -29,7 +31,7 @@ def nearest(word: str, known: Iterable[str]) -> str | None:
     names = [name for name in known if _is_off(name) == _is_off(word)]
     section, _, last = word.rpartition(".")
     plain = last.lower().replace("-", "_")
-    same = [name for name in names if _last(name) in (last, plain)]
+    same = [name for name in names if _last(name) in (last, plain, _OTHER_NAMES.get(plain))]
     if len(same) == 1:
         return same[0]
     siblings = {_last(name): name for name in reversed(names) if name.rpartition(".")[0] == section}

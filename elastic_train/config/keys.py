@@ -257,6 +257,9 @@ def _tables(section: Any, path: str) -> Iterator[str]:
     inner = {name: value for name, value in values.items() if dataclasses.is_dataclass(value)}
     plain = {name: value for name, value in values.items() if name not in inner and value is not None}
     sources = plain.pop("sources") if isinstance(section, TrainingConfig) else ()
+    if "epochs" in plain:
+        # The steps are yet to be counted.
+        del plain["steps"]
     for name in DATASET_FIELDS if sources else ():
         # Beside a mixture, dataset = "stdlib" would read as a part of it.
         if plain[name] == keys()[f"{path}.{name}"].default:

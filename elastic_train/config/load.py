@@ -26,6 +26,7 @@ from elastic_train.config.key_conditions import UNSUPPORTED
 from elastic_train.config.key_conditions import notes as notes_on_keys
 from elastic_train.config.keys import MAX_STRING, Key, Problem, keys, sections, value_text, without_values
 from elastic_train.config.layers import Layer, Setting, choose_data_form, described, read_sources, several_datasets
+from elastic_train.config.length import EPOCHS, STEPS, FindLength, Length, choose_length_key, warmup_notes
 from elastic_train.config.mixture import SOURCES, source_notes
 from elastic_train.config.model.checks import unbuildable
 from elastic_train.config.model.files import sizes_from_weights, vocabulary_from_tokenizer
@@ -85,6 +86,8 @@ class Loaded:
     """The keys that the file or a flag sets."""
     code: bytes = b""
     """The user's modules that the config's functions need, as a zip file. Loading alone never looks for them."""
+    epochs: float | None = None
+    """That the config's steps were counted from."""
 
     def with_outer_note(self) -> Loaded:
         """Return it with the note on the outer optimizer as the last of its notes."""
@@ -99,6 +102,7 @@ def load_config(
     is_users: bool = True,
     resumed: Location | None = None,
     implied: Collection[str] = (),
+    find_length: FindLength | None = None,
 ) -> Loaded:
     """Load and check a config.
 
@@ -108,13 +112,15 @@ def load_config(
     `resumed` is the config.toml of the run that this one resumes, which decides holdout, outer optimizer and
     `diloco.merge_alpha`. If this machine does not see it, nothing is inherited: a job's controller does that.
     `implied` are the keys in `overrides` that the caller has added to the user's.
+    `find_length` turns `training.epochs` into steps, and its errors pass. Without it the config keeps its epochs.
     """
     file, flags, environment = read_file(path), read_flags(overrides), read_environment(environ)
     switch = flags.given.get(SWITCH) or file.given.get(SWITCH)
     fault_tolerance = switch is not None and switch.value is True
     file, notes = resolve(file, fault_tolerance=fault_tolerance)
     flags, flag_notes = resolve(flags, fault_tolerance=fault_tolerance, last_counts=True)
-    file, form_notes = choose_data_form(file, flags)
+    names_epochs = EPOCHS in file.given | flags.given
+    file, form_notes = choose_data_form(choose_length_key(file, flags), flags)
     named = frozenset(keys().keys() & (file.given | flags.given))
     stored: dict[str, Any] | None = None if resumed is None else {}
     holdout_notes: list[str] = []
@@ -130,13 +136,20 @@ def load_config(
     problems = [*file.problems, *flags.problems, *environment.problems]
     chosen = {key for key in named if is_users or key != "model.flavor" or key in flags.given} - {*implied}
     loaded = _build_checked(given, chosen, stored, problems)
+    length = find_length(loaded.config) if find_length else Length()
+    if length.steps is not None and EPOCHS in given:
+        given[STEPS] = replace(given.pop(EPOCHS), value=length.steps)
+        loaded = _build_checked(given, chosen, stored, problems)
     config = loaded.config
+    has_steps = config.training.epochs is None
     if fault_tolerance and _SYNC_EVERY not in given:
         notes.append(
             f"fault_tolerance.sync_steps is not set, so {_SYNC_EVERY} = {config.diloco.sync_every} holds "
             "(torchtitan's default was 5)"
         )
     notes += [
+        *length.notes,
+        *(warmup_notes(config) if names_epochs and has_steps else ()),
         *flag_notes,
         *form_notes,
         *_environment_notes(environment, configured),
@@ -144,15 +157,16 @@ def load_config(
         *loaded.notes,
         *_checkpoint_notes(given),
         *notes_on_keys(config),
-        *source_notes(config),
-        *optimizer_notes(config),
+        *(source_notes(config) if has_steps else ()),
+        *(optimizer_notes(config) if has_steps else ()),
         *slurm_notes(config),
         *almost_url_notes(config),
-        *late_fault_notes(config),
+        *(late_fault_notes(config) if has_steps else ()),
     ]
     if problem := accelerator_problem(config):
         notes.append(f"a run would not start: {problem}")
-    return replace(loaded, notes=tuple(notes), named=named)
+    outer_note = loaded.outer_note if has_steps else ""
+    return replace(loaded, notes=tuple(notes), outer_note=outer_note, named=named, epochs=length.epochs)
 
 
 def _with_holdout(file: Layer, flags: Layer, resumed: Mapping[str, Any]) -> tuple[Layer, list[str]]:

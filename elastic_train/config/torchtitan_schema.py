@@ -465,6 +465,12 @@ class TrainingConfig:
     steps: PositiveInt = 10000
     """Inner steps of the whole run, counted once for all replicas."""
 
+    epochs: Positive | None = None
+    """Passes of all replicas together over the training data, in place of training.steps; a flag for one overrides the
+    other in the file. The run counts the steps at its start, and stores those. An epoch of a mixture is as many tokens
+    as its sources have together, shared by their weights. Not for streamed data. A resumed run keeps its steps unless
+    this value changes."""
+
     enable_cpu_offload: bool = False
     """Keep parameters, gradients and optimizer state in host memory."""
 

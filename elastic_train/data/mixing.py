@@ -76,18 +76,25 @@ def epochs_note(name: str, tokens: float, epoch_tokens: int | None, before: int)
     if not tokens:
         return f"the run reads nothing{' more' * bool(before)} of {name}: its weight is 0"
     if epoch_tokens is None:
-        return f"the run reads {_count(tokens)} tokens of {name}, whose size is unknown: a note comes if it repeats"
+        return f"the run reads {count_text(tokens)} tokens of {name}, whose size is unknown: a note comes if it repeats"
     epochs = (before + tokens) / epoch_tokens
     so_far = f", {_figure(before / epoch_tokens)} of them before this resume" if before else ""
-    plan = f"the run makes {_figure(epochs)} epochs of {name} (about {_count(epoch_tokens)} tokens){so_far}"
+    plan = f"the run makes {epochs_text(epochs)} of {name} (about {count_text(epoch_tokens)} tokens){so_far}"
     return plan + ", so it repeats that data" * (epochs > _REPEATS)
+
+
+def epochs_text(epochs: float) -> str:
+    """Return "1 epoch", "0.56 epochs" and so on."""
+    figure = _figure(epochs)
+    return f"{figure} epoch{'s' * (figure != '1')}"
 
 
 def _figure(number: float) -> str:
     return f"{number:,.0f}" if number >= 100 else f"{number:.3g}" if number >= 1 else f"{number:.2g}"
 
 
-def _count(tokens: float) -> str:
+def count_text(tokens: float) -> str:
+    """Return a number of tokens to three digits, as in "2.02 k"."""
     for unit, size in (("T", 1e12), ("B", 1e9), ("M", 1e6), ("k", 1e3)):
         if tokens >= size:
             return f"{_figure(tokens / size)} {unit}"

@@ -38,6 +38,8 @@ class RunData:
     """None: the one that the config names, unchecked."""
     seq_len: int = 0
     """0: unknown, as in the lists of earlier releases."""
+    epochs: float | None = None
+    """The ``training.epochs`` that the run's steps were counted from. Its stored config has only the steps."""
 
     @property
     def sources(self) -> tuple[Source, ...]:
@@ -164,7 +166,9 @@ def to_json(data: RunData) -> str:
         datasets.append(f'{json.dumps(fields)[:-1]}, "files": [\n{files}]}}')
     tokenizer = None if data.tokenizer is None else asdict(data.tokenizer)
     listed = ",\n".join(datasets)
-    head = json.dumps({"tokenizer": tokenizer, "seq_len": data.seq_len, "training_sources": len(data.training)})
+    head = json.dumps(
+        {"tokenizer": tokenizer, "seq_len": data.seq_len, "epochs": data.epochs, "training_sources": len(data.training)}
+    )
     return f'{head[:-1]},\n"datasets": [{listed}]}}\n'
 
 
@@ -198,7 +202,11 @@ def from_json(content: str) -> RunData:
             raise ValueError(f"it lists {len(sources)} datasets, and {count} of them for training")
         validation = next(iter(sources[count:]), None)
         return RunData(
-            training=sources[:count], validation=validation, tokenizer=tokenizer, seq_len=stored.get("seq_len", 0)
+            training=sources[:count],
+            validation=validation,
+            tokenizer=tokenizer,
+            seq_len=stored.get("seq_len", 0),
+            epochs=stored.get("epochs"),
         )
     except (KeyError, TypeError) as error:
         raise ValueError(f"no list of data: {error}") from error

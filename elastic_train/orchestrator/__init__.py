@@ -6,6 +6,7 @@ The run:
 - ``manager``: the whole run, from start to shutdown
 - ``run_context``: the state that all slots share
 - ``run_folder``: the paths of a run's output
+- ``run_length``: counts the steps that ``training.epochs`` takes
 - ``run_start``: the first events of a run, with its tokens and the runs before it
 - ``run_attempt``: the common start of all replicas, and its barrier
 - ``run_end``: result and shutdown signals

@@ -278,10 +278,11 @@ def _check_fit(checkpoint: Checkpoint, config: RunConfig) -> None:
             f"the checkpoint {checkpoint.path} is of a run with another config ({'; '.join(differing)}): give these "
             "keys the values that they had"
         )
-    if checkpoint.info.step >= config.training.steps:
+    # The steps of a submitted job's epochs are not counted yet.
+    if config.training.epochs is None and checkpoint.info.step >= config.training.steps:
         raise ConfigError(
             f"the checkpoint {checkpoint.path} is of step {checkpoint.info.step} and training.steps is "
-            f"{config.training.steps}: raise training.steps, which counts from step 0"
+            f"{config.training.steps}: raise training.steps or training.epochs, which count from step 0"
         )
 
 

@@ -85,6 +85,7 @@ def run(
     view: View,
     job: JobRecord | None = None,
     code: bytes = b"",
+    epochs: float | None = None,
 ) -> RunResult:
     """Run a training from its start to its end. Nothing is left running afterwards but Monarch's client.
 
@@ -95,6 +96,7 @@ def run(
         resume: the run or checkpoint to resume; None starts from new parameters, or from those that the config names.
         job: the job that the run is part of, if the controller is one.
         code: the user's modules, from the config's inspection.
+        epochs: that the config's steps were counted from.
 
     Raises:
         ConfigError: the config does not match that run's checkpoint.
@@ -108,7 +110,7 @@ def run(
         code_digest()
     notes = (*notes, *filter(None, [choose_temporary_folder()]))
     with serving_if_slow():
-        return _check_and_run(config, notes, name, run_dir, resume, view, job, code)
+        return _check_and_run(config, notes, name, run_dir, resume, view, job, code, epochs)
 
 
 def _check_and_run(
@@ -120,6 +122,7 @@ def _check_and_run(
     view: View,
     job: JobRecord | None,
     code: bytes,
+    epochs: float | None,
 ) -> RunResult:
     notes = (*notes, *check_inputs(config, resumes=resume is not None, previews=False))
     _check_accelerators(config)
@@ -162,6 +165,7 @@ def _check_and_run(
             # The stored config keeps its value, since a resume may add a source that has documents to spare.
             addressed = dataclasses.replace(addressed, validation=dataclasses.replace(config.validation, enable=False))
         start_notes += [*address_notes, *data_notes, *folder_notes, *_code_notes(code, resume)]
+        data = dataclasses.replace(data, epochs=epochs)
         run_folder.create(config, name, folder.path, partial(_store_inputs, config, data, code, job))
         monarch_env.configure()
         view.start()

@@ -4,11 +4,14 @@ from pathlib import Path
 
 import pytest
 
+from elastic_train.config import load_config
+from elastic_train.orchestrator.run_length import source_sizes
 from scripts.testbed.launched_run import LaunchedRun
 from tests.process.conftest import Launch
 from tests.support.checkpoints import samples_and_steps
 from tests.support.event_logs import check_invariants, named
 from tests.support.files import flip_a_bit
+from tests.support.paths import CONFIGS
 from tests.support.programs import running
 
 END_S = 200
@@ -16,7 +19,7 @@ STEPS = 24
 SYNC_EVERY = 4
 BATCH = 2
 FLAGS = [
-    *("--training.steps", str(STEPS), "--diloco.sync_every", str(SYNC_EVERY), "--debug.seed", "7"),
+    *("--diloco.sync_every", str(SYNC_EVERY), "--debug.seed", "7"),
     *("--checkpoint.enable", "true", "--checkpoint.interval", str(SYNC_EVERY)),
     *("--checkpoint.last_save_model_only", "false", "--debug.min_step_s", "0.05"),
 ]
@@ -33,7 +36,10 @@ def truncate(path: Path) -> None:
 
 
 def test_a_run_goes_on_with_other_replicas_and_ranks(launch: Launch) -> None:
-    first = launch("llama3_tiny.toml", *FLAGS, "--orchestrator.replicas", "2", name="first")
+    config = load_config(CONFIGS / "llama3_tiny.toml", {}, {}).config
+    epochs = (STEPS - 0.5) * 2 * BATCH * config.training.seq_len / sum(source_sizes(config))
+    flags = [*FLAGS, "--training.epochs", str(epochs)]
+    first = launch("llama3_tiny.toml", *flags, "--orchestrator.replicas", "2", name="first")
     assert first.wait(END_S) == 0, first.tail()
     *_, sound, flipped, truncated = checkpoints(first)
     flip_a_bit(flipped / "__0_0.distcp")
@@ -42,7 +48,7 @@ def test_a_run_goes_on_with_other_replicas_and_ranks(launch: Launch) -> None:
     assert (sound / "data.json").read_text() == (first.run_dir / "data.json").read_text()
 
     second = launch(
-        "llama3_tiny.toml", *FLAGS, "--orchestrator.replicas", "1", "--orchestrator.procs_per_replica", "2",
+        "llama3_tiny.toml", *flags, "--orchestrator.replicas", "1", "--orchestrator.procs_per_replica", "2",
         "--resume", str(first.run_dir), name="second",
     )  # fmt: skip
     assert second.wait(END_S) == 0, second.tail()
@@ -51,6 +57,9 @@ def test_a_run_goes_on_with_other_replicas_and_ranks(launch: Launch) -> None:
     assert (restored["outer_step"], restored["path"]) == (resumed_at // SYNC_EVERY, str(sound))
     notes = " ".join(event["text"] for event in named(second, "note"))
     assert all(str(path / "__0_0.distcp") in notes for path in (flipped, truncated))
+    assert f"keeps the {STEPS} steps that were counted for training.epochs" in notes
+    # By the host's own count of the tokens.
+    assert named(first, "data_read")[0]["sources"][0]["planned_epochs"] == pytest.approx(epochs, rel=0.05)
 
     steps = {record["step"]: record for record in second.metrics()}
     before = {record["step"]: record for record in first.metrics() if record["replica"] == 0}

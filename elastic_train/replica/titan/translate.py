@@ -96,7 +96,7 @@ def translate(
         optimizer=_optimizer(config, slot),
         lr_scheduler=LRSchedule.Config(**_fields(config.lr_scheduler), optimizer_name=config.optimizer.name),
         training=TrainingConfig(
-            **_fields(training, without=(*_DATA_KEYS, "loss", "mixed_precision_param", "enable_cpu_offload")),
+            **_fields(training, without=(*_DATA_KEYS, "epochs", "loss", "mixed_precision_param", "enable_cpu_offload")),
             # A CPU has nothing to offload, and torchtitan would create its group twice.
             enable_cpu_offload=training.enable_cpu_offload and not on_cpu,
             mixed_precision_param="float32" if on_cpu else training.mixed_precision_param,

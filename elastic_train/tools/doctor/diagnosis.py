@@ -99,6 +99,7 @@ def checks_of(config: RunConfig | None, *, shared_probe: SharedProbe | None = No
         ("hosts", lambda: _hosts(config) if config else ()),
         ("data", lambda: paths.judge_data(config) if config else ()),
         ("tokenizer", lambda: paths.judge_tokenizer(config) if config else ()),
+        ("length", lambda: paths.judge_length(config) if config else ()),
         ("weights", lambda: paths.judge_initial_weights(config) if config else ()),
         ("tls", lambda: paths.judge_tls(config) if config else ()),
         ("cache", lambda: paths.judge_cache(config)),

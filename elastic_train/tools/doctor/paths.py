@@ -31,6 +31,7 @@ from elastic_train.data.sources import (
 from elastic_train.net.tls import Tls, TlsProblem
 from elastic_train.observe import messages
 from elastic_train.orchestrator.certificates import tls_note
+from elastic_train.orchestrator.run_length import find_length
 from elastic_train.orchestrator.store_runs import credentials_note, require_store
 from elastic_train.replica.weights.initial import find_initial_weights, initial_folder
 from elastic_train.storage.store_path import StoreRefused, is_url
@@ -105,6 +106,16 @@ def judge_data(config: RunConfig) -> Iterator[Finding]:
     for note in notes:
         fact, _, remedy = note.rpartition(": ")
         yield warning(fact, remedy)
+
+
+def judge_length(config: RunConfig) -> Iterator[Finding]:
+    """Check that the steps of ``training.epochs`` can be counted."""
+    try:
+        yield from map(ok, find_length(config).notes)
+    except ConfigError as refusal:
+        yield error(str(refusal))
+    except EnvironmentProblem:
+        yield warning("training.epochs needs the data and the tokenizer, so the steps were not counted")
 
 
 def judge_cache(config: RunConfig | None) -> Iterator[Finding]:

@@ -9,6 +9,7 @@ import hashlib
 import re
 from collections.abc import Hashable, Iterator, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import product
 from pathlib import Path
 
@@ -23,6 +24,7 @@ from elastic_train.config import (
     load_config,
 )
 from elastic_train.config.keys import changed, keys, value_text
+from elastic_train.config.length import EPOCHS, STEPS, FindLength
 from elastic_train.config.mixture import training_sources
 from elastic_train.config.model.files import initial_path
 from elastic_train.config.model.schema import is_wrapped
@@ -31,13 +33,14 @@ from elastic_train.config.source_schema import DATASET_FIELDS
 from elastic_train.config.validation_checks import names_held_out_data
 from elastic_train.data.input_checks import has_nothing_to_evaluate
 from elastic_train.data.sources import find_training_sources
+from elastic_train.orchestrator.run_length import RepeatedLengths
 from elastic_train.replica.own_code.inspection import inspected, with_sizes
 
 SEED = "debug.seed"
 # Compared runs must start alike, so they cannot each draw a seed.
 _SEED_IF_NONE = 0
 # A trial's length, seed, folder and faults do not carry over to the recommended config.
-_TRIAL_KEYS = ("training.steps", SEED, "job.", "faults.")
+_TRIAL_KEYS = (STEPS, EPOCHS, SEED, "job.", "faults.")
 _EVALUATE = "validation.enable"
 _HOLDOUT = "validation.holdout"
 _SHARE = 0.01
@@ -122,6 +125,7 @@ def make_grid(path: Path, flags: Mapping[str, str], environ: Mapping[str, str]) 
 
     Raises:
         ConfigError: a point's config is invalid, or there is only one point.
+        EnvironmentProblem: the length is given in epochs, and the data cannot be read.
     """
     # The runs' names and order must not depend on the order of the flags, or a repeated command would not resume.
     places = {key: place for place, key in enumerate(keys())}
@@ -133,10 +137,11 @@ def make_grid(path: Path, flags: Mapping[str, str], environ: Mapping[str, str]) 
     problems: dict[str, None] = {}
     notes: dict[str, None] = {}
     sized_models: dict[Hashable, ModelConfig] = {}
+    lengths = RepeatedLengths()
     for values in product(*given.values()):
         chosen = {**flags, **dict(zip(given, values, strict=True))}
         try:
-            loaded = _with_sizes(_load(path, chosen, environ), sized_models)
+            loaded = _with_sizes(_load(path, chosen, environ, lengths.find), sized_models)
             to_use = _to_use(path, chosen, environ)
         except ConfigError as error:
             problems |= dict.fromkeys(str(error).split("\n"))
@@ -187,19 +192,20 @@ def short_names(keys: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(name if last.count(name) == 1 else key for key, name in zip(keys, last, strict=True))
 
 
-def _load(path: Path, chosen: Mapping[str, str], environ: Mapping[str, str]) -> Loaded:
+def _load(path: Path, chosen: Mapping[str, str], environ: Mapping[str, str], find_length: FindLength) -> Loaded:
     """Load a point's config, with a final evaluation of the global model unless a flag disables it.
 
     Replicas log the loss of their local parameters, which predicts the outer step's result poorly. It can be equal for
     two intervals of which only one learns.
     """
-    loaded = load_config(path, chosen, environ)
+    load = partial(load_config, path, environ=environ, find_length=find_length)
+    loaded = load(chosen)
     config = loaded.config
     if names_held_out_data(config) or chosen.keys() & {_EVALUATE, _HOLDOUT}:
         return loaded
     share = config.validation.holdout or _SHARE
     given = {_EVALUATE: "true", _HOLDOUT: str(share), "validation.freq": str(config.training.steps)}
-    evaluated = loaded if config.validation.enable else load_config(path, {**given, **chosen}, environ, implied=given)
+    evaluated = loaded if config.validation.enable else load({**given, **chosen}, implied=given)
     if not _can_hold_out(evaluated.config):
         source, *others = training_sources(config).values()
         lack = f"{_HOLDOUT} = {share:g} holds out none of the data, so the models are compared"
@@ -207,7 +213,7 @@ def _load(path: Path, chosen: Mapping[str, str], environ: Mapping[str, str]) -> 
             return replace(loaded, notes=(*loaded.notes, f"{lack} by their training loss"))
         given |= {f"validation.{name}": value_text(getattr(source, name)) for name in DATASET_FIELDS}
         given |= {_HOLDOUT: "0", "validation.steps": str(_BATCHES)}
-        evaluated = load_config(path, {**given, **chosen}, environ, implied=given)
+        evaluated = load({**given, **chosen}, implied=given)
         note = f"{lack} on up to {_BATCHES} batches of the training data, or of its validation split"
     elif config.validation.enable:
         return loaded

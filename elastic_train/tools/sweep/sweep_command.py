@@ -122,7 +122,9 @@ def _title(grid: Grid) -> str:
     config = grid.points[0].config
     replicas = f"{config.orchestrator.replicas} replicas x {config.orchestrator.procs_per_replica}"
     faults = f", a fault every {config.faults.every_s:g} s" if config.faults.every_s else ""
-    return f"{grid.name}: {replicas}, {config.training.steps} steps{faults}"
+    counts = [point.config.training.steps for point in grid.points]
+    steps = f"{min(counts)} to " * (min(counts) < max(counts)) + str(max(counts))
+    return f"{grid.name}: {replicas}, {steps} steps{faults}"
 
 
 def _write_config(grid: Grid, folder: SweepFolder, recommendation: Recommendation) -> Path:

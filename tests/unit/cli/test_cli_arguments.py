@@ -62,7 +62,7 @@ class Runs(list[RunCall]):
 
     end = RunResult(status="succeeded")
 
-    def run(self, config, notes, *, name, run_dir, resume, view, job, code):
+    def run(self, config, notes, *, name, run_dir, resume, view, job, code, epochs):
         self.append(RunCall(config, notes, run_dir, name, resume))
         return self.end
 
@@ -436,9 +436,9 @@ def test_unreadable_file_is_reported_in_one_line(call, tmp_path):
 
 
 @pytest.mark.parametrize("name", ["run", "submit", "sweep", "doctor", "simulate", "manifests"])
-def test_help_shows_fifteen_keys_and_names_the_rest(call, name):
+def test_help_shows_sixteen_keys_and_names_the_rest(call, name):
     code, out, _ = call(name, "--help")
-    assert (code, sum(f"  --{key} VALUE" in out for key in keys())) == (0, 15)
+    assert (code, sum(f"  --{key} VALUE" in out for key in keys())) == (0, 16)
     assert "--help-all" in out
     assert "--recovery.silence_timeout_s VALUE" in call(name, "--help-all")[1]
 

@@ -1,6 +1,7 @@
 """``init --weights``, and the dry run of a config with initial weights."""
 
 import json
+import re
 import shutil
 from fnmatch import fnmatch
 from pathlib import Path
@@ -11,6 +12,7 @@ from transformers import AutoTokenizer
 
 from elastic_train.config import load_config
 from elastic_train.data.host_cache.corpus import ensure_corpus
+from elastic_train.orchestrator.run_length import find_length
 from tests.support.published_models import SIZES, publish
 
 pytestmark = pytest.mark.usefixtures("in_tmp_path")
@@ -37,17 +39,61 @@ def test_the_config_continues_the_model(call):
     assert call("run", "my_run.toml", "--dry_run")[0] == 0
 
 
-def test_the_rate_falls_with_the_width_and_small_data_is_read_about_twice(call):
-    publish(Path("model"), {**LLAMA, "hidden_size": 576, "num_hidden_layers": 1})
-    texts = [f"def f{number}(x):\n    return x + {number}\n" for number in range(200)]
-    Path("few.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
+def write_texts(name, count):
+    texts = [f"def f{number}(x):\n    return x + {number}\n" for number in range(count)]
+    Path(name).write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
+    return texts
 
-    assert "the data is small" in call("init", "--weights", "model", "--data", "few.jsonl")[1]
+
+def test_the_rate_falls_with_the_width_and_the_data_is_read_twice(call):
+    publish(Path("model"), {**LLAMA, "hidden_size": 576, "num_hidden_layers": 1})
+    texts = write_texts("texts.jsonl", 2000)
+
+    out = call("init", "--weights", "model", "--data", "texts.jsonl").out
 
     tokens = sum(len(ids) + 1 for ids in AutoTokenizer.from_pretrained("model")(texts)["input_ids"])
-    training = written().training
-    assert 2 * training.steps * training.seq_len / tokens == pytest.approx(2, rel=0.1)
-    assert written().optimizer.lr == 1e-4
+    config = load_config(Path("my_run.toml"), {}, {}, find_length=find_length).config
+    steps = config.training.steps
+    assert written().training.epochs == 2
+    assert 2 * steps * config.training.seq_len / tokens == pytest.approx(2, rel=0.1)
+    assert f"training.epochs = 2 takes {steps} steps" in out
+    assert "without a GPU that may take long" in out
+    assert config.lr_scheduler.warmup_steps == steps // 10
+    assert config.validation.freq == config.checkpoint.interval == steps // 30 * 10
+    assert config.optimizer.lr == 1e-4
+
+
+def test_the_smallest_source_of_a_mixture_is_read_twice(call):
+    publish(Path("model"), LLAMA)
+    write_texts("few.jsonl", 300)
+    write_texts("many.jsonl", 3000)
+
+    assert call("init", "--weights", "model", "--data", "few.jsonl", "--data", "many.jsonl").code == 0
+
+    epochs = re.search(r"makes (\S+) epochs of few", call("run", "my_run.toml", "--dry_run").out)
+    assert float(epochs[1]) == pytest.approx(2, rel=0.05)
+
+
+@pytest.mark.parametrize(
+    ("flags", "length"),
+    [
+        ((), "steps = 60"),
+        (("--data", "c4"), "steps = 60"),
+        (("--data", "texts.jsonl", "--steps", 7), "steps = 7"),
+        (("--data", "texts.jsonl", "--epochs", 0.5), "epochs = 0.5"),
+        (("--data", "/cluster/texts", "--scheduler", "slurm"), "steps = 60"),
+        (("--data", "/cluster/texts", "--scheduler", "slurm", "--epochs", 3), "epochs = 3.0"),
+    ],
+)
+def test_the_length_is_in_steps_if_they_are_given_or_the_size_is_unknown(call, flags, length):
+    publish(Path("model"), LLAMA)
+    write_texts("texts.jsonl", 100)
+
+    code, _, error = call("init", "--weights", "model", *flags)
+
+    assert code == 0, error
+    training = Path("my_run.toml").read_text().partition("[training]")[2].partition("[optimizer]")[0]
+    assert re.findall(r"(?m)^(?:steps|epochs) = .*", training) == [length]
 
 
 @pytest.mark.slow
@@ -130,6 +176,7 @@ def test_weights_without_a_tokenizer_take_another(call):
         (["--weights", "org/none"], "is no folder here, and its download from the hub failed"),
         (["--weights", "quantized"], "is quantized"),
         (["--weights", "quantized", "--size", "20M"], "leave out --size"),
+        (["--steps", "5", "--epochs", "1"], "leave one out"),
         (["--model", "org/model"], "use --weights"),
         (["--model", "transformers"], "needs --weights"),
     ],

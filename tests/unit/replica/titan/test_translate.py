@@ -98,7 +98,7 @@ def test_training_keys_reach_torchtitan(on_gpu: None) -> None:
     of_data = tuple(
         field.name
         for field in dataclasses.fields(ours)
-        if field.name.startswith(("data", "sources", "shuffle", "loss"))
+        if field.name.startswith(("data", "sources", "shuffle", "loss", "epochs"))
     )
     assert_same(titan(training=ours).training, ours, without=of_data)
 
