@@ -202,6 +202,11 @@ def _resume_source(before: Source, now: Source, refusal: str, listing: Location)
     if now.kind == "hub" and now.selection.column == TEXT_COLUMN and before.selection.column in LAYOUTS:
         # The hub has not answered now, so the layout is not known.
         now = replace(now, selection=replace(now.selection, column=before.selection.column))
+    # An earlier release may have taken by-products for the data, such as the caches in a folder of Megatron's prefix.
+    if before.is_local and now.is_local and before.name == now.name:
+        now = replace(now, kind=before.kind)
+        if now.path == f"{before.path}.bin":
+            now = replace(now, path=before.path, files=())
     if before.kind == now.kind and (keys := selection_changes(before, now)):
         raise ConfigError(f"{refusal} other data: {', '.join(keys)}; give it the same data")
     now = replace(
@@ -272,6 +277,8 @@ def _with_stored_files(before: Source, now: Source, refusal: str, listing: Locat
         )
     kept = with_files(now, [current_files.pop(file.name) for file in before.files])
     notes = _rewritten_notes(before, kept)
+    if left_out:
+        notes.append(f"the run goes on with files that a new run would leave out: {listed(sorted(left_out), _NAMED)}")
     if not current_files:
         return kept, notes
     count = len(current_files)

@@ -23,7 +23,7 @@ from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.mixture import training_sources
 from elastic_train.config.path_keys import parse_data_url
 from elastic_train.data.files.conversations import CHAT_COLUMN
-from elastic_train.data.files.folder_layout import choose_files, refuse_lone_index
+from elastic_train.data.files.folder_layout import choose_files, refuse_lone_index, tokens_behind_cache
 from elastic_train.data.files.folder_listing import DataFile, is_token_file, list_folder, single_file, with_samples
 from elastic_train.data.files.formats import SUFFIXES, TABLES, FileKind, check_encodings, is_binary, kind_of
 from elastic_train.data.files.layouts import Example, contents_of
@@ -533,7 +533,9 @@ def find_files(dataset: str, path: Location, selection: Selection) -> Source:
     with _explain_read_errors(f'{selection.key} "{dataset}"'):
         if not path.is_dir():
             return _find_file(dataset, path, selection)
-        chosen = choose_files(path, dataset, list_folder(path), selection)
+        if tokens := tokens_behind_cache(path, files := list_folder(path), selection):
+            return _find_file(dataset, tokens, selection)
+        chosen = choose_files(path, dataset, files, selection)
     return Source(
         kind=chosen.kind,
         name=dataset,

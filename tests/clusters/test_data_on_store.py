@@ -94,6 +94,11 @@ def write_token_files(folder):
     for seed, write in enumerate([write_megatron, write_datatrove, write_numpy, write_flat]):
         # Without end tokens, so that only an index shows the documents.
         write(folder / f"part{seed}", [[*document[:-1], 1] for document in ids(seed, 400)])
+    # By-products that only their content gives away, and a folder of caches with the name of Megatron's prefix.
+    write_numpy(folder / "starts", [range(0, 900, 7)])
+    (folder / "summary.json").write_text('{"files": 4}')
+    (caches := folder / "part0" / "cache" / "GPTDataset_indices").mkdir(parents=True)
+    write_numpy(caches / "shuffle_index", [range(99)])
 
 
 @pytest.fixture(scope="module")

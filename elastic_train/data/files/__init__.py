@@ -1,6 +1,7 @@
 """The user's data files, on a disk or an object store: which are read, and how.
 
 - ``folder_listing``: lists a folder's files once each
+- ``by_products``: finds the files that tools wrote for themselves, such as index caches and tokenizers
 - ``folder_layout``: chooses a folder's subset, split and format
 - ``formats``: suffixes, compression and encodings
 - ``ranges``: reads byte ranges of files, and many files in parallel

@@ -14,13 +14,14 @@ import io
 import os
 import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import Any, NamedTuple
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.data.files.folder_listing import DataFile, is_token_file, size_text
+from elastic_train.data.files.by_products import find_by_products
+from elastic_train.data.files.folder_listing import STRAY_SHARE, DataFile, is_token_file, size_of_all, size_text
 from elastic_train.data.files.formats import COMPRESSED, SUFFIXES, FileKind, format_suffix, is_binary, kind_of
 from elastic_train.data.files.ranges import file_exists, location_of
 from elastic_train.data.files.token_formats import SUFFIXES as TOKEN_SUFFIXES
@@ -35,10 +36,10 @@ _METADATA = re.compile(
     r"|cache-[0-9a-f]{16}.*\.arrow|licen[cs]e(\.md|\.txt)?"
 )
 _FIRST_SUFFIXES = (".txt", ".md", ".py", ".jsonl", ".json", ".parquet")
-_STRAY_SHARE = 0.1
-"""Files of other formats are left out up to this share of the bytes. Above it, the user must choose."""
 _EXAMPLES = 3
+_NAME_CHARS = 60
 _OTHER_FORMAT = "of another format"
+_OF_METADATA = "of metadata"
 _SCRIPTS = (".py", ".md")
 """The program that made token files, and its manual, often lie beside them."""
 _MEGATRON_INDEX = b"MMIDIDX"
@@ -54,6 +55,7 @@ SPLITS = {
 }
 """The split that a word stands for."""
 
+_SPLIT_WORD = re.compile("|".join(SPLITS))
 _WORD = re.compile(r"[^-._/ \d()]+")
 _FILLERS = {"data", "dataset", "set", "split", "part", "shard", "chunk", "of"} | {
     suffix[1:] for suffix in (*SUFFIXES, *COMPRESSED, *TOKEN_SUFFIXES)
@@ -93,12 +95,20 @@ def choose_files(path: Location, name: str, files: Sequence[DataFile], selection
         # Otherwise the error would be that there are no documents.
         _refuse_lone_indexes(path, files, subject, selection.files)
     chooser.keep_matching()
+    chooser.drop_by_products(find_by_products(path, files, selection))
     if chooser.is_mostly_tokens(path):
         _refuse_lone_indexes(path, files, subject, selection.files)
         chooser.treat_as_tokens()
     elif selection.files:
         chooser.treat_matches_as_text(path)
     return chooser.finish(path)
+
+
+def tokens_behind_cache(path: Location, files: Sequence[DataFile], selection: Selection) -> Location | None:
+    """Return the token file that a folder stands for: Megatron keeps its caches in one named as the file's prefix."""
+    if selection.files or selection.as_first_release or not all(file.name.startswith("cache/") for file in files):
+        return None
+    return tokens if file_exists(tokens := path.parent / f"{path.name}.bin") else None
 
 
 def refuse_lone_index(index: Location, subject: str) -> None:
@@ -140,6 +150,7 @@ class _FileChooser:
         self._selection = selection
         self._reasons: defaultdict[str, list[DataFile]] = defaultdict(list)
         self._remedies: list[str] = []
+        self._by_products: list[str] = []
         self._kinds = {file.name: kind_of(file.name) for file in files}
 
     def keep(self, wanted: Callable[[DataFile], object], reason: str) -> None:
@@ -151,7 +162,7 @@ class _FileChooser:
     def finish(self, path: Location) -> ChosenFiles:
         """Keep one subset, split and format."""
         if any(_is_data(file) and self._kinds[file.name] for file in self.files):
-            self.keep(_is_data, "of metadata")
+            self.keep(_is_data, _OF_METADATA)
         split = self.keep_split(self.keep_subset(_card(path)))
         kind = self.keep_format()
         if kind != "tokens":
@@ -187,21 +198,54 @@ class _FileChooser:
                 f'{self._subject} has no file that matches {key} = "{pattern}": it has {listed(names, 5) or "none"}'
             )
 
+    def drop_by_products(self, reasons: Mapping[str, str]) -> None:
+        """Leave out the files that have a reason, unless the user has singled them out."""
+        if not (found := [file for file in self.files if file.name in reasons]) or self._are_meant(reasons):
+            return
+        self.files = [file for file in self.files if file.name not in reasons]
+        for file in found:
+            self._reasons[reasons[file.name]].append(file)
+        if any(_is_data(file) and self._kinds[file.name] for file in found):
+            # A licence does not become the data by being all that is left.
+            self.keep(_is_data, _OF_METADATA)
+        self._by_products = list(dict.fromkeys((*(reasons[file.name] for file in found), _OF_METADATA)))
+        if not self.files:
+            key = self._selection.key
+            raise EnvironmentProblem(
+                f"{self._subject} has no data{' that matches ' + key + '_files' if self._selection.files else ''}, "
+                f"only {self._described(self._by_products)}: name the data, or set {key} to one such file to read it"
+            )
+
+    def _are_meant(self, by_products: Container[str]) -> bool:
+        """Return whether pattern or subset select nothing but by-products, and by more than their suffix."""
+        pattern, subset = self._selection.files, self._selection.subset.strip("/")
+        if is_token_file(pattern):
+            # "web/*.npy" asks for the tokens of web/, even if only index caches have that suffix.
+            pattern = re.sub(r".*/|\.\w+$|train|val(id)?|test", "", pattern)
+        elif kind_of(pattern) and format_suffix(pattern) not in _SCRIPTS:
+            pattern = pattern[: pattern.lower().rindex(format_suffix(pattern))]
+        selected = [file.name for file in self.files if not subset or f"/{subset}/" in f"/{file.name}"]
+        is_narrow = bool(subset and selected) or any(map(str.isalnum, pattern))
+        return is_narrow and all(name in by_products or is_companion(name) for name in selected)
+
+    def _described(self, reasons: Iterable[str]) -> str:
+        return "; ".join(_described(self._reasons[reason], reason) for reason in reasons if self._reasons.get(reason))
+
     def is_mostly_tokens(self, path: Location) -> bool:
         """Return whether the token files are the data. Documents that can be read without them come first."""
         names, is_named = {file.name for file in self.files}, bool(self._selection.files)
-        tokens = _size(file for file in self.files if is_token_file(file.name))
+        tokens = size_of_all(file for file in self.files if is_token_file(file.name))
         rest = [file for file in self.files if not is_token_file(file.name) and not is_companion(file.name, names)]
         if not rest:
             # Even if they are empty, so that the error is about them.
             return any(map(is_token_file, names))
-        if tokens <= _size(file for file in rest if is_named or self._kinds[file.name]):
+        if tokens <= size_of_all(file for file in rest if is_named or self._kinds[file.name]):
             return False
         try:
             documents = _FileChooser(self._subject, self.files, self._selection).finish(path).files
         except EnvironmentProblem:
             return True
-        return _size(documents) < _STRAY_SHARE * tokens and all(
+        return size_of_all(documents) < STRAY_SHARE * tokens and all(
             format_suffix(file.name) in _SCRIPTS or not _is_data(file) or is_companion(file.name, names)
             for file in documents
         )
@@ -222,7 +266,11 @@ class _FileChooser:
         if sizes and sizes.most_common(1)[0][0] != "text":
             return
         unknown = [file for file in self.files if not self._kinds[file.name]]
-        self._kinds |= {file.name: "text" for file in unknown if _is_text(location_of(file.path_in(path)))}
+        self._kinds |= {
+            file.name: "text"
+            for file in unknown
+            if _token_file_of(file.name) not in self._kinds and _is_text(location_of(file.path_in(path)))
+        }
         if not self._sizes(self.files):
             raise EnvironmentProblem(
                 f'{self._subject}: {self._selection.key}_files = "{self._selection.files}" matches only files that '
@@ -298,7 +346,8 @@ class _FileChooser:
         if not (sizes := self._sizes(self.files)):
             # Those with the name of a split have gone already.
             others = [*self.files, *self._reasons.get(_OTHER_FORMAT, ())]
-            unread = f" (not read: {_described(others, _OTHER_FORMAT)})" if others else ""
+            described = [_described(others, _OTHER_FORMAT) if others else "", self._described(self._by_products)]
+            unread = f" (not read: {'; '.join(filter(None, described))})" if any(described) else ""
             named = f', or set {key} = "*" to read those as plain text' if others else ""
             raise EnvironmentProblem(
                 f"{self._subject} is a folder without documents{unread}: put files in {', '.join(SUFFIXES)} "
@@ -308,14 +357,14 @@ class _FileChooser:
         example = next(os.path.basename(file.name) for file in self.files if self._kinds[file.name] == kind)
         suffix = example[example.lower().rindex(format_suffix(example)) :]
         remedy = f'set {key} to a pattern such as "*{suffix}"'
-        if sizes.total() - size > _STRAY_SHARE * sizes.total():
+        if sizes.total() - size > STRAY_SHARE * sizes.total():
             raise EnvironmentProblem(f"{self._subject} holds {listed(sizes)} files: {remedy}, or keep one kind there")
         others = [file for file in self.files if self._kinds[file.name] != kind]
         self.keep(lambda file: self._kinds[file.name] == kind, _OTHER_FORMAT)
-        if _size(others) > size and not self._selection.files and not self._selection.as_first_release:
+        if size_of_all(others) > size and not self._selection.files and not self._selection.as_first_release:
             named = ', or to "*" to read those as plain text too' if kind == "text" else ""
             raise EnvironmentProblem(
-                f"{self._subject} has {size_text(size)} that can be read, and {size_text(_size(others))} in "
+                f"{self._subject} has {size_text(size)} that can be read, and {size_text(size_of_all(others))} in "
                 f"{_described(others, _OTHER_FORMAT)}: convert those, or {remedy} to go without them{named}"
             )
         return kind
@@ -333,7 +382,9 @@ def _named(names: set[str]) -> Callable[[DataFile], bool]:
 
 
 def _described(files: Sequence[DataFile], reason: str) -> str:
-    return f"{len(files)} file{'s' * (len(files) > 1)} {reason} ({listed((file.name for file in files), _EXAMPLES)})"
+    # The end of a long path says more than its beginning.
+    names = (file.name if len(file.name) <= _NAME_CHARS else f"...{file.name[3 - _NAME_CHARS :]}" for file in files)
+    return f"{len(files)} file{'s' * (len(files) > 1)} {reason} ({listed(names, _EXAMPLES)})"
 
 
 def _matches(name: str, patterns: Iterable[str]) -> bool:
@@ -342,15 +393,11 @@ def _matches(name: str, patterns: Iterable[str]) -> bool:
 
 
 def _is_data(file: DataFile) -> bool:
-    return not _METADATA.fullmatch(os.path.basename(file.name).lower())
+    return not _METADATA.fullmatch(file.name.rpartition("/")[2].lower())
 
 
 def _may_be_document(file: DataFile) -> bool:
     return _is_data(file) and not is_companion(file.name)
-
-
-def _size(files: Iterable[DataFile]) -> int:
-    return sum(file.size for file in files)
 
 
 def _is_text(path: Location) -> bool:
@@ -416,7 +463,9 @@ def splits_by_name(kinds: Mapping[str, FileKind | None]) -> dict[str, str]:
     candidates = {
         name: split_words
         for name in kinds
-        if format_suffix(name) not in _NO_SPLITS and (split_words := [*_split_words(name)])
+        if _SPLIT_WORD.search(name.lower())
+        and format_suffix(name) not in _NO_SPLITS
+        and (split_words := [*_split_words(name)])
     }
     trained = [
         (kinds[name], word, context)
@@ -443,7 +492,7 @@ def splits_by_name(kinds: Mapping[str, FileKind | None]) -> dict[str, str]:
             *name.lower().split("/")[:-1],
         ]
         splits[name] = next((SPLITS[word] for word in reversed(words) if word in SPLITS), "")
-    shards = {name: shard[1] for name in splits if (shard := _SHARD.match(os.path.basename(name)))}
+    shards = {name: shard[1] for name in splits if "-of-" in name and (shard := _SHARD.match(os.path.basename(name)))}
     if "train" in shards.values():
         # Beside train-00000-of-00002, unsupervised-00000-of-00001 is a split too.
         splits |= {name: split for name, split in shards.items() if not splits[name]}

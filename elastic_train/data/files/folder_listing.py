@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -17,6 +17,8 @@ from elastic_train.data.files.token_formats import SUFFIXES as TOKEN_SUFFIXES
 from elastic_train.data.files.token_formats import companions_of
 from elastic_train.storage.store_path import Location, StorePath, Version
 
+STRAY_SHARE = 0.1
+"""Up to this share of a folder's bytes, files of another kind do not change what the folder is."""
 _SAMPLE = 4096
 
 
@@ -102,6 +104,11 @@ def with_samples(path: Location, files: Sequence[DataFile]) -> tuple[DataFile, .
         OSError: a file cannot be read.
     """
     return tuple(map_in_parallel(partial(_with_sample, path), files, on_store=isinstance(path, StorePath)))
+
+
+def size_of_all(files: Iterable[DataFile]) -> int:
+    """Return the bytes of these files."""
+    return sum(file.size for file in files)
 
 
 def size_text(count: int) -> str:

@@ -23,7 +23,7 @@ import re
 import struct
 from collections.abc import Container, Iterator, Sequence
 from contextlib import contextmanager
-from pathlib import Path
+from itertools import pairwise
 from typing import Literal, NamedTuple
 
 from elastic_train.config import EnvironmentProblem
@@ -34,6 +34,8 @@ from elastic_train.storage.store_path import Location, StorePath
 SUFFIXES = (".bin", ".npy", ".ds")
 
 IndexKind = Literal["", "megatron", "datatrove"]
+ArrayRole = Literal["tokens", "index", "range", "mask", "other"]
+"""A range counts up by one, as an index that was not shuffled does, and made-up tokens too."""
 
 MEGATRON_HEADER = struct.Struct("<9sQBQQ")
 """Magic, version, code of the type, sequences, and entries in the list of documents."""
@@ -63,6 +65,8 @@ _FOREIGN = {
     re.compile(rb"\x1f\x8b\x08[\0\x08]|\x28\xb5\x2f\xfd|\xfd7zXZ\0|BZh\d1AY&SY"): "compressed",
     re.compile(rb"GGUF|.{4}\0{4}\{\"", re.DOTALL): "a file of weights",
 }
+_IGNORED_LABELS = re.compile(rb"(\x9c\xff){4}|(\x9c\xff{3}){2}|\x9c\xff{7}")
+"""-100 in 16, 32 and 64 bits, by which labels keep a token out of the loss."""
 _CONTROL = re.compile(rb"[\0-\x08\x0e-\x1f]")
 
 
@@ -111,7 +115,7 @@ def is_companion(name: str, beside: Container[str] = ()) -> bool:
     """
     if name.endswith(".csv.gz"):
         return name.removesuffix(".csv.gz") + ".npy" in beside
-    return name.lower().endswith((".idx", ".ds.index", ".ds.metadata", ".ds.loss")) or Path(name).name == "meta.pkl"
+    return name.lower().endswith((".idx", ".ds.index", ".ds.metadata", ".ds.loss")) or f"/{name}".endswith("/meta.pkl")
 
 
 def index_path(path: str | Location, kind: IndexKind) -> str:
@@ -187,11 +191,64 @@ def _describe(path: Location) -> TokenFile | _Bare:
             raise EnvironmentProblem(
                 f"{path} is a packed dataset of LitGPT, which is not read: save it as a flat array"
             )
+        if _is_litdata(file):
+            raise EnvironmentProblem(f"{path} is a chunk of litdata, which is not read: save its ids as a flat array")
         sample = sample_of(file.read, 0, file.size)
         if other := other_content(sample):
             remedy = "decompress it" if other == "compressed" else _LEAVE_OUT
             raise EnvironmentProblem(f"{path} is not an array of token ids, but {other}: {remedy}")
         return _Bare(path, file.size, width_of(sample))
+
+
+def _is_litdata(file: _Opened) -> bool:
+    """Such a chunk begins with the number of its items, and the offsets at which they begin and the last one ends."""
+    if file.size < 12:
+        return False
+    items, first = struct.unpack_from("<II", file.head)
+    return first == 4 * (items + 2) < file.size and file.number("<I", first - 4) == file.size
+
+
+def array_role(path: Location) -> ArrayRole | None:
+    """Return what a file with the suffix of tokens holds, from a few KiB of it; None if it may be damaged tokens.
+
+    Raises:
+        EnvironmentProblem: it cannot be read.
+    """
+    with _open_file(path) as file:
+        offset, widths = 0, [2, 4, 8]
+        if file.head.startswith(_NUMPY_MAGIC):
+            offset, header = _numpy_header(file)
+            if not header or not re.fullmatch(rb".[iu][1248]", header["type"]):
+                return "mask" if header and header["type"] == b"|b1" else "other"
+            if re.fullmatch(rb"\d+, ?[23]", header["shape"]):
+                # Rows such as (document, offset).
+                return "index"
+            widths = [int(header["type"][2:])]
+        sample = sample_of(file.read, offset, file.size)
+    if not any(sample):
+        return None
+    if _IGNORED_LABELS.search(sample) or (len(sample) >= _ENOUGH_BYTES and not sample.strip(b"\0\1")):
+        return "mask"
+    if not offset and (other := other_content(sample)):
+        return None if other in ("text", "compressed") else "other"
+    roles = {_role_by_order(sample, width, (file.size - offset) // width) for width in widths} - {"tokens"}
+    # What has an index of its own was written as tokens.
+    if not roles or any(file_exists(location_of(name)) for name in companions_of(str(path))):
+        return "tokens"
+    return "range" if "range" in roles else "index"
+
+
+def _role_by_order(sample: bytes, width: int, count: int) -> ArrayRole:
+    """Judge a sample of ``count`` numbers. Offsets ascend, and a shuffled order is a permutation. No text is either."""
+    values = [int.from_bytes(sample[at : at + width], "little") for at in range(0, len(sample) - width + 1, width)]
+    different = len(set(values))
+    if different < 2 * _ENOUGH_VALUES:
+        return "tokens"
+    steps = [after - before for before, after in pairwise(values)]
+    if steps.count(1) > 0.9 * len(steps):
+        return "range"
+    is_permutation = different == len(values) and 0.9 * (count - 1) <= max(values) < count
+    return "index" if is_permutation or min(steps) >= 0 else "tokens"
 
 
 def _with_width(file: _Bare, width: int) -> TokenFile:
@@ -249,12 +306,17 @@ def _llmc(file: _Opened) -> TokenFile | None:
     return None
 
 
-def _numpy(file: _Opened) -> TokenFile:
+def _numpy_header(file: _Opened) -> tuple[int, re.Match[bytes] | None]:
+    """Return where the array begins, and its header if that describes a plain one."""
     start = 10 if file.head[6:7] == b"\1" else 12
     offset = start + int.from_bytes(file.head[8:start], "little")
     if file.size < offset:
         raise EnvironmentProblem(f"{file.path} is truncated: it ends within its header; {_AGAIN}")
-    header = _NUMPY_HEADER.fullmatch(file.head[start:offset])
+    return offset, _NUMPY_HEADER.fullmatch(file.head[start:offset])
+
+
+def _numpy(file: _Opened) -> TokenFile:
+    offset, header = _numpy_header(file)
     save = "save the ids with numpy.save, as one array of uint16 or uint32"
     if not header:
         raise EnvironmentProblem(f"{file.path} has a NumPy header that describes no plain array: {save}")
