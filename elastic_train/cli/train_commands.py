@@ -8,7 +8,7 @@ import signal
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import click
 
@@ -26,6 +26,7 @@ from elastic_train.process_setup import stderr_to
 from elastic_train.storage.store_path import Location, StorePath, StoreRefused
 
 if TYPE_CHECKING:
+    from elastic_train.data.run_data import RunData
     from elastic_train.observe.live import LiveView
     from elastic_train.replica.checkpoint.job_record import JobRecord
 
@@ -52,12 +53,19 @@ _RESUME = click.option(
     is_flag=True,
     help="Start nothing: show hosts, ranks, memory and traffic, and the requests to the scheduler.",
 )
+@click.option(
+    "--show_samples",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="With --dry_run: print N sequences of each source as the model gets them, and mark the tokens in the loss.",
+)
 @click.option("--verbose", is_flag=True, help=VERBOSE_HELP)
 def _run(
     config: Path | None,
     run_dir: Path | None,
     resume: Location | None,
     dry_run: bool,
+    show_samples: int | None,
     verbose: bool,
     **flags: str | None,
 ) -> int:
@@ -74,6 +82,8 @@ def _run(
     OMP_NUM_THREADS holds for each rank. Without it, the ranks of a host share its cores.
     """
     if not dry_run:
+        if show_samples:
+            raise click.UsageError("--show_samples needs --dry_run")
         ignore_write_errors()
     find_length = length_finder("plan" if dry_run else "run", resume)
     if config is not None or resume is not None:
@@ -83,7 +93,9 @@ def _run(
         note = f"no CONFIG was named, so this is the example {_EXAMPLE}; {PROGRAM} init writes a config of your own"
         loaded = replace(loaded, notes=(note, *loaded.notes))
     loaded = replace(loaded, notes=(*override_notes(click.get_current_context()), *loaded.notes))
-    return _show_plan(loaded, run_dir, resume) if dry_run else _train(loaded, name, run_dir, resume, verbose=verbose)
+    if dry_run:
+        return _show_plan(loaded, run_dir, resume, show_samples)
+    return _train(loaded, name, run_dir, resume, verbose=verbose)
 
 
 def load_named(
@@ -320,23 +332,36 @@ def _view(config: RunConfig, *, verbose: bool) -> LiveView:
     return CacheKeepingView(verbose=verbose)
 
 
-def _show_plan(loaded: Loaded, run_dir: Path | None, resume: Location | None) -> int:
+def _show_plan(loaded: Loaded, run_dir: Path | None, resume: Location | None, samples: int | None) -> int:
+    from elastic_train.data.run_data import pin_data
+    from elastic_train.observe.terminal import printable
     from elastic_train.orchestrator.store_runs import credentials_note
     from elastic_train.tools.planning.job_requests import requests_of
     from elastic_train.tools.planning.plan import machine_notes, plan_lines, suits_this_cpu, torch_notes
 
-    config, data_notes = _rehearse_start(loaded.config, run_dir, resume)
+    config, resumed_data, data_notes = _rehearse_start(loaded.config, run_dir, resume)
     notes = [*loaded.notes, *data_notes, *machine_notes(config), *torch_notes(config)]
     notes += filter(None, [credentials_note(config)])
     for line in plan_lines(config, requests_of(config), on_cpu=suits_this_cpu(config)):
         click.echo(line)
     for note in notes:
-        click.echo(f"note: {note}")
+        click.echo(printable(f"note: {note}"))
+    if samples:
+        from elastic_train.data.shown_samples import sample_lines
+
+        for line in ("", *sample_lines(resumed_data or pin_data(config), samples)):
+            click.echo(line)
     return 0
 
 
-def _rehearse_start(config: RunConfig, run_dir: Path | None, resume: Location | None) -> tuple[RunConfig, list[str]]:
-    """Refuse the data, weights or resume that the run would refuse. Return the config and notes that it would have."""
+class _Rehearsed(NamedTuple):
+    config: RunConfig
+    resumed_data: RunData | None
+    notes: list[str]
+
+
+def _rehearse_start(config: RunConfig, run_dir: Path | None, resume: Location | None) -> _Rehearsed:
+    """Refuse the data, weights or resume that the run would refuse. Return what the run would have."""
     from elastic_train.data.resumed_data import resume_data, tokens_read
     from elastic_train.data.run_data import pin_data
     from elastic_train.orchestrator.resume import refuse_step_without_run, resumption
@@ -359,7 +384,7 @@ def _rehearse_start(config: RunConfig, run_dir: Path | None, resume: Location | 
         except StoreRefused as refusal:
             # A plan often precedes the bucket, and is made on a machine without the credentials.
             notes.append(f"a run would not start on this machine: {refusal}")
-        return config, notes
+        return _Rehearsed(config, None, notes)
     require_store(config, writes=False)
     config, checkpoint, notes = resumption(config, resume)
     refuse_taken(run_dir)
@@ -369,7 +394,7 @@ def _rehearse_start(config: RunConfig, run_dir: Path | None, resume: Location | 
 
     tokens = tokens_read(config, data, checkpoint.path, tensor_reader(checkpoint.path))
     resumed = Resumed(data, checkpoint.info.step, tokens)
-    return config, [*input_notes(config, resumed), *notes, *remarks]
+    return _Rehearsed(config, data, [*input_notes(config, resumed), *notes, *remarks])
 
 
 COMMANDS = (_run, _submit, run_controller_job)

@@ -79,7 +79,9 @@ def _lines(title: str, sample: Sample, encoder: Encoder) -> Iterator[str]:
     yield ""
     yield f"--- {title}: {len(inputs) - padding:,} tokens, {counted:,} in the loss, {padding:,} of padding"
     for start, stop in pairwise(borders):
-        yield from _marked(inputs[start:stop], labels[start:stop], encoder).split("\n")
+        text = _marked(inputs[start:stop], labels[start:stop], encoder)
+        # The data must not control the terminal, and what is invisible matters here.
+        yield "".join(one if one.isprintable() or one in "\n\t" else repr(one)[1:-1] for one in text)
 
 
 def _marked(inputs: list[int], labels: list[int], encoder: Encoder) -> str:

@@ -19,9 +19,10 @@ from typing import NamedTuple, TypeVar
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data.files.folder_listing import STRAY_SHARE, DataFile, is_token_file, size_of_all
 from elastic_train.data.files.formats import format_suffix, kind_of
+from elastic_train.data.files.layouts import LAYOUTS, required_fields
 from elastic_train.data.files.ranges import location_of, map_in_parallel, open_ranges
 from elastic_train.data.files.token_formats import ArrayRole, array_role, is_companion
-from elastic_train.data.selection import Selection
+from elastic_train.data.selection import TEXT_COLUMN, Selection
 from elastic_train.storage.store_path import Location, StorePath
 
 T = TypeVar("T")
@@ -135,18 +136,7 @@ _PREPARATION = re.compile(r"readme(\.\w+)?|(prepare|preprocess|download|tokenize
 _PROGRAMS = (".py", ".sh", ".ipynb", ".toml", ".yaml", ".yml")
 _ABOUT_DATA = re.compile(r"dataset|\[training\]|\.(txt|jsonl?|csv|parquet|bin|npy)\b")
 _PROSE = (".txt", ".raw", ".tokens")
-_RECORD_FIELDS = (
-    "text",
-    "messages",
-    "conversations",
-    "conversation",
-    "segments",
-    "prompt",
-    "instruction",
-    "question",
-    "query",
-    "output",
-)
+_RECORD_FIELDS = {TEXT_COLUMN, *(required_fields(layout)[0] for layout in LAYOUTS)}
 
 _OPENED = 32
 """How many files, or series of files, are opened on one suspicion."""

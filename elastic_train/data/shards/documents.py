@@ -269,7 +269,7 @@ class Documents:
         self.virtual_shards = virtual_shards
         self._data = data
         self._text = text or (lambda record: record.get(TEXT_COLUMN, record))
-        self._reader = hub and hub.reader()
+        self._reader = None if hub is None else hub.reader()
         self._is_raw = hub is None or not hub.renders
         self._files = files
         self._name = name

@@ -61,7 +61,7 @@ class _Part(NamedTuple):
 
     message: int | None
     name: str
-    index: int
+    number: int
     """Among those of its message and name."""
 
 
@@ -217,8 +217,8 @@ class Renderer:
 def _made_up(outlines: Sequence[_Outline], variables: dict[str, object], parts: list[_Part]) -> Conversation:
     """Return a conversation of an outline. Each of its words adds a part to ``parts``, and has that index."""
 
-    def word(message: int | None, name: str, index: int = 0) -> str:
-        parts.append(_Part(message, name, index))
+    def word(message: int | None, name: str, number: int = 0) -> str:
+        parts.append(_Part(message, name, number))
         return f"Zq{len(parts) - 1}qZ"
 
     messages: list[Message] = []

@@ -35,7 +35,7 @@ def write_settings(
         is_chat: whether the run may have trained on conversations. The export then stops where their answers end.
     """
     tokens = token_ids(tokenizer)
-    stops = [tokens[_EOS], *(stop_ids(tokenizer) if is_chat else ())]
+    stops = [tokens[_EOS], *(_answer_ends(tokenizer) if is_chat else ())]
     generation = None if model.generation_config is None else json.loads(model.generation_config)
     if generation is not None:
         generation = _stopping_at(stops, generation)
@@ -53,7 +53,7 @@ def write_settings(
         write_json(folder / GENERATION_CONFIG, generation)
 
 
-def stop_ids(tokenizer: Path) -> list[int]:
+def _answer_ends(tokenizer: Path) -> list[int | None]:
     """Return the tokens with which training ends an answer, by the chat template in a tokenizer's folder."""
     loaded, named = load_tokenizer(tokenizer), special_tokens(completed_config(tokenizer))
     renderer = Renderer(stored_template(tokenizer), named, added_tokens(loaded))

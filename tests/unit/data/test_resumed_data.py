@@ -162,7 +162,9 @@ def test_a_checkpoint_without_a_list_goes_by_the_paths(tmp_path: Path, old: Path
     data = pin_data(config(old))
     resumed, (note,) = resume_data(data, find_checkpoint(config(old), tmp_path / "first")[0])
     assert resumed.training == (
-        dataclasses.replace(data.training[0], seed=None, shards=0, first_readers=0, begins_as_prompts=False),
+        dataclasses.replace(
+            data.training[0], seed=None, shards=0, first_readers=0, begins_as_prompts=False, as_earlier_release=True
+        ),
     )
     assert "in the order of an earlier release" in note
     shutil.copytree(old, tmp_path / "new")
