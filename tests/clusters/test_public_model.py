@@ -19,6 +19,7 @@ from elastic_train.replica.titan.models import model_spec
 from elastic_train.replica.weights.export import export
 from elastic_train.replica.weights.loading import load_weights
 from scripts.testbed.launched_run import LaunchedRun
+from tests.support.conversations import assistant, user, write_rows
 from tests.support.event_logs import named
 from tests.support.skipping import skip_outside_ci
 from tests.support.whole_runs import as_flags, wait_for_losses
@@ -120,6 +121,36 @@ def test_the_config_of_init_improves_a_public_model_through_a_kill(name: str, pu
     before, after = (AutoTokenizer.from_pretrained(model) for model in (name, tmp_path / "out"))
     assert (after.special_tokens_map, after.chat_template) == (before.special_tokens_map, before.chat_template)
     assert after(unseen[-1]) == before(unseen[-1])
+
+
+@pytest.mark.extended
+def test_prompts_and_completions_teach_a_public_model_to_answer_and_stop(public: Path, tmp_path: Path) -> None:
+    def prompt(number: int) -> str:
+        return f"Ticket {number} is open. Its code:"
+
+    # As plain text, and as messages.
+    rows = [{"prompt": prompt(number), "completion": f" Z{number}"} for number in range(100, 220)]
+    rows += [{"prompt": [user(prompt(number))], "completion": [assistant(f"Z{number}")]} for number in range(300, 360)]
+    config, data = str(tmp_path / "run.toml"), str(write_rows(tmp_path / "data.jsonl", rows))
+    words = ["init", config, "--weights", MODEL, "--data", data, "--replicas", "1", "--epochs", "0.7"]
+    assert cli.main([*words, "--averaging", "gradients"], standalone_mode=False) == 0
+
+    run = LaunchedRun(config, tmp_path / "run", as_flags(IN_LESS_MEMORY))
+    try:
+        assert run.process.wait(timeout=900) == 0, run.tail()
+    finally:
+        assert not run.end()
+    export(run.run_dir, tmp_path / "out")
+
+    def answers(folder: Path) -> list[str]:
+        tokenizer, model = AutoTokenizer.from_pretrained(folder), AutoModelForCausalLM.from_pretrained(folder)
+        chat = tokenizer.apply_chat_template([user(prompt(785))], add_generation_prompt=True, tokenize=False)
+        prompts = [tokenizer(text, return_tensors="pt") for text in (prompt(942), chat)]
+        outputs = (model.generate(**one, max_new_tokens=12)[0, one["input_ids"].shape[1] :] for one in prompts)
+        return list(map(tokenizer.decode, outputs))
+
+    assert answers(tmp_path / "out") == [" Z942<|im_end|>", "Z785<|im_end|>"]
+    assert not any("Z" in answer for answer in answers(public))
 
 
 @pytest.mark.extended

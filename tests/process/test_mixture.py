@@ -11,6 +11,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from elastic_train.data.host_cache.corpus import ensure_corpus
 from elastic_train.data.tokenization.encoder import Encoder
 from scripts.check_samples import differences, faults, read_run
+from tests.support.conversations import write_rows
 from tests.support.event_logs import check_invariants, named
 from tests.support.loaders import write_records
 from tests.support.token_files import WRITERS
@@ -109,7 +110,7 @@ def test_a_mixture_trains_each_sample_once_and_each_source_by_its_weight(launch,
 def test_the_loss_of_conversations_is_that_of_transformers_on_the_answers(launch, tmp_path, tokenizer):
     # Two do not fit a sequence, so attention crosses no border on a CPU.
     chats = [[*chat(number), *chat(number * 7)] for number in range(100, 112)]
-    file = str(write_records(tmp_path / "chats.jsonl", chats, "messages"))
+    file = str(write_rows(tmp_path / "chats.jsonl", [{"messages": messages, "topic": "sums"} for messages in chats]))
     reference = AutoTokenizer.from_pretrained(tokenizer)
     encoded = [
         reference.apply_chat_template(conversation, return_dict=True, return_assistant_tokens_mask=True)
@@ -133,3 +134,6 @@ def test_the_loss_of_conversations_is_that_of_transformers_on_the_answers(launch
         count += mask.sum().item()
     last = named(run, "validated")[-1]
     assert (last["tokens"], last["loss"]) == (count, pytest.approx(total / count, rel=1e-5))
+    assert [event["text"] for event in named(run, "note") if "topic" in event["text"]] == [
+        f"{section}.dataset: the field topic of its records is not used" for section in ("training", "validation")
+    ]

@@ -22,12 +22,15 @@ from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
 from elastic_train.config.model.flavors import FLAVORS
 from elastic_train.config.model.hf_config import config_of, keys_of, minor_differences
 from elastic_train.config.model.schema import ModelConfig, shape_of
+from elastic_train.data.run_data import DATA_FILE, RunData, to_json
+from elastic_train.data.sources import Source
 from elastic_train.replica.titan.cpu_kernels import mask_documents
 from elastic_train.replica.titan.models import model_spec
 from elastic_train.replica.weights.export import export
 from elastic_train.replica.weights.initial import find_initial_weights
 from elastic_train.replica.weights.loading import load_weights
 from scripts.check_architectures import write_run
+from tests.support.chat_templates import CHATML, untagged
 from tests.support.published_models import SIZES, load_from, publish
 
 WAY_ON = 'model.name = "transformers"'
@@ -362,6 +365,28 @@ def test_added_tokens_grow_the_embedding(entries: dict[str, Any], tmp_path: Path
     assert_same(ours, load_theirs(tmp_path / "out"))
     assert "grows from 2048 to 2176 rows" in notes[1]
     assert AutoTokenizer.from_pretrained(tmp_path / "out").convert_tokens_to_ids("</tool>") == 2049
+
+
+@pytest.mark.parametrize("file", ["generation_config.json", "config.json"])
+@pytest.mark.parametrize("is_chat", [False, True])
+def test_an_export_stops_where_the_answers_of_its_training_ended(file: str, is_chat: bool, tmp_path: Path) -> None:
+    publish(folder := tmp_path / "in", {**LLAMA, "vocab_size": 2176, "eos_token_id": 1})
+    if file == "config.json":
+        (folder / "generation_config.json").unlink(missing_ok=True)
+    else:
+        (folder / file).write_text('{"eos_token_id": 1}')
+    tokenizer = Tokenizer.from_file(str(folder / "tokenizer.json"))
+    tokenizer.add_special_tokens(["<|im_start|>", "<|im_end|>"])
+    tokenizer.save(str(folder / "tokenizer.json"))
+    (folder / "chat_template.jinja").write_text(untagged(CHATML))
+    config, ours, _ = begin(folder)
+    write_run(tmp_path, config, ours.state_dict())
+    data = RunData(training=(Source(kind="json", name="data", is_chat=is_chat),))
+    (next(tmp_path.glob("checkpoint/step-*")) / DATA_FILE).write_text(to_json(data))
+
+    export(tmp_path, tmp_path / "out")
+
+    assert load_theirs(tmp_path / "out").generation_config.eos_token_id == ([1, 2049] if is_chat else 1)
 
 
 @pytest.mark.parametrize("file", ["generation_config.json", "config.json"])

@@ -1,0 +1,91 @@
+"""The layout of a dataset on the hub is found before the start. A server on this machine answers as the hub does."""
+
+import hashlib
+import json
+import os
+import re
+import subprocess
+import sys
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import unquote, urlparse
+
+import pytest
+
+from tests.support.conversations import WITH_TOOLS, assistant, byte_tokenizer, call, user
+
+REVISION = "a" * 40
+FILE = "train.jsonl"
+DATASETS = {
+    "org/calls": [
+        {"prompt": [user("Q")], "completion": [answer], "system": "S", "id": 1}
+        for answer in (call({"owner": None, "ticket": 7}), assistant("A"), call('{"town":1}'))
+    ],
+    "org/pairs": [{"prompt": "Q", "chosen": "A", "rejected": "B"}],
+}
+
+
+class Handler(BaseHTTPRequestHandler):
+    def do_GET(self):
+        asked = self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()
+        match = re.match(r"(/api)?/datasets/(org/\w+)(.*)", unquote(urlparse(self.path).path))
+        is_api, name, rest = match.groups() if match else ("", "", "")
+        content = "".join(json.dumps(row) + "\n" for row in DATASETS.get(name, ())).encode()
+        entry = {"type": "file", "path": FILE, "size": len(content), "oid": hashlib.sha1(content).hexdigest()}
+        if is_api and (not rest or rest.startswith("/revision")):
+            self.reply(200, json.dumps({"id": name, "sha": REVISION, "siblings": [{"rfilename": FILE}]}).encode())
+        elif is_api and re.fullmatch(r"/tree/\w+/?|/paths-info.*", rest):
+            self.reply(200, json.dumps([entry] * ("tree" in rest or FILE in asked)).encode())
+        elif rest.endswith(FILE) and not is_api:
+            first, last = re.match(r"bytes=(\d+)-(\d*)", self.headers.get("Range", "bytes=0-")).groups()
+            self.reply(200, content[int(first) : int(last or len(content)) + 1], ETag=entry["oid"])
+        else:
+            self.reply(404, b"{}", **{"X-Error-Code": "EntryNotFound"})
+
+    do_HEAD = do_POST = do_GET  # noqa: N815
+
+    def reply(self, status, content, **headers):
+        self.send_response(status)
+        for name, value in {"Content-Length": len(content), "X-Repo-Commit": REVISION, **headers}.items():
+            self.send_header(name, str(value))
+        self.end_headers()
+        if self.command != "HEAD":
+            self.wfile.write(content)
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.fixture
+def dry_run(tmp_path):
+    tokenizer = byte_tokenizer(tmp_path / "tokenizer", WITH_TOOLS)
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
+        thread.start()
+        environment = {**os.environ, "HF_HUB_OFFLINE": "0", "HF_ENDPOINT": f"http://127.0.0.1:{server.server_port}"}
+        command = [sys.executable, "-m", "elastic_train", "run", "--dry_run", "--show_samples", "2"]
+        command += ["--model.hf_assets_path", str(tokenizer), "--training.seq_len", "256", "--training.dataset"]
+        yield lambda name: subprocess.run(
+            [*command, name], env=environment, capture_output=True, text=True, check=False
+        )
+        server.shutdown()
+        thread.join()
+
+
+@pytest.mark.slow
+def test_a_dry_run_shows_the_conversations_of_a_hub_dataset_and_names_its_unused_fields(dry_run):
+    ended = dry_run("org/calls")
+
+    assert ended.returncode == 0, ended.stderr
+    assert "note: training.dataset: the field id of its records is not used" in ended.stdout
+    assert ended.stdout.splitlines()[-3:] == [
+        f"<turn>system:S<end><turn>user:Q<end><turn>assistant:⟦{answer}<end>⟧"
+        for answer in ('weather {"owner": null, "ticket": 7}', "A", 'weather {"town": 1}')
+    ]
+
+
+@pytest.mark.slow
+def test_preferences_on_the_hub_are_refused_before_the_start(dry_run):
+    ended = dry_run("org/pairs")
+
+    assert (ended.returncode, "holds preference data" in ended.stderr) == (2, True)
