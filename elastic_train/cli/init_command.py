@@ -57,7 +57,12 @@ class _Family(click.Choice[str]):
     multiple=True,
     help="File, folder or hub name. Several give a mixture with equal weights. [default: Python's own sources]",
 )
-@click.option("--column", multiple=True, help="Column or field of the data that holds the text. [default: text]")
+@click.option(
+    "--column",
+    multiple=True,
+    help="Field of the data that holds the text; or those of question and answer, as problem,solution. "
+    "[default: text, or a usual layout for fine-tuning]",
+)
 @click.option("--subset", multiple=True, help="Subset of the data, as on the hub.")
 @click.option("--split", multiple=True, help="Split of the data. [default: train]")
 @click.option("--files", metavar="PATTERN", multiple=True, help="Only these files of the data's folder.")

@@ -38,7 +38,7 @@ class SourceConfig:
     """Location of c4, c4_test or c4_validation, only for these; empty: the default one."""
 
     dataset_column: Name = "text"
-    """The field or column that has the text or the conversation."""
+    """The field or column that has the text or the conversation, as training.dataset_column."""
 
     dataset_split: str = ""
     """The split of a folder or hub dataset; all: every split. Empty: train, and a folder's files of no split."""

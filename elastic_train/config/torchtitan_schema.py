@@ -420,14 +420,15 @@ class TrainingConfig:
     download; a file or a folder of text (.txt, .md, .py), JSON (.jsonl, .ndjson, .json) or CSV (.csv, .tsv), which may
     be compressed, or of .parquet or .arrow files; token files: Megatron's .bin with its .idx, or flat arrays of uint16
     or uint32 (.bin, .npy, .ds); a dataset on the Hugging Face hub, as org/name; or torchtitan's c4, c4_test,
-    c4_validation. A file or folder may be an s3:// or gs:// URL. Records hold a text, or a conversation in a column
-    messages. For several datasets, see training.sources. torchtitan's default is c4_test."""
+    c4_validation. A file or folder may be an s3:// or gs:// URL. Records hold a text, a conversation, or a question
+    and its answer. For several datasets, see training.sources. torchtitan's default is c4_test."""
 
     dataset_path: str = ""
     """Location of c4, c4_test or c4_validation, only for these; empty: the default one."""
 
     dataset_column: Name = "text"
-    """The field or column that has the text or the conversation."""
+    """The field or column that has the text or the conversation; or those of a question and its answer, as in
+    "problem,solution". Without a field text, the usual layouts for fine-tuning are found by themselves."""
 
     dataset_split: str = ""
     """The split of a folder or hub dataset; all: every split. Empty: train, and a folder's files of no split."""

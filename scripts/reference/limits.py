@@ -7,7 +7,7 @@ from elastic_train.config import accelerator_limits, fault_spec, keys, load, pat
 from elastic_train.config.model import checks as model_checks
 from elastic_train.config.model import files as model_files
 from elastic_train.config.scheduler import host_list, kubernetes_template
-from elastic_train.data import holdout
+from elastic_train.data import holdout, hub, preview
 from elastic_train.data.files import text_json_and_csv, token_formats
 from elastic_train.data.host_cache import conversion_worker
 from elastic_train.lighthouse import gate, members, registry_link
@@ -93,6 +93,12 @@ def _data_and_models() -> Rows:
             "a document of a text file",
             f"{text_json_and_csv.DOCUMENT_CHARS:,} characters",
             "the file is cut into several, at line ends",
+        ),
+        (
+            "the data that `init`, `doctor` and a dry run read",
+            f"{size(preview._READ_BYTES)} of {preview._FILES} files, less of compressed conversations and tables; "
+            f"{hub._FIRST_RECORDS:,} records on the hub",
+            'their notes say "sampled"',
         ),
         ("a NumPy header, or datatrove's `.ds.metadata`", size(token_formats._HEAD_BYTES), "the data is refused"),
         (
