@@ -66,7 +66,7 @@ _RUN = {
             "model": "its name for people",
             "parameters": "",
             "data": "",
-            "weights": "that step 0 began from: their folder, or `random`",
+            "weights": "that step 0 began from: their folder, or `random` for those that the model's code gives it",
             "held_out_data": "if the run evaluates",
             "held_out_key": "the same for runs that evaluate on the same data",
         },

@@ -232,8 +232,9 @@ def run_controller_job(config: Path, run_dir: Path, resume: Location | None, cod
             click.echo("\n".join(_write_hf(finished)))
         return 0
     resumed, find_length = _inherited_from(job_run.resume), length_finder("run", job_run.resume)
-    loaded = load_config(config, {}, os.environ, resumed=resumed, find_length=find_length).with_outer_note()
+    loaded = load_config(config, {}, os.environ, resumed=resumed, find_length=find_length)
     loaded = inspected(loaded, resumes=job_run.resume is not None, code=code.read_bytes() if code else b"")
+    loaded = loaded.with_outer_note()
     if job_run.resumes_own:
         # The step is one of the run that the user named, and the job has trained beyond it.
         loaded = replace(loaded, config=without_load_step(loaded.config))

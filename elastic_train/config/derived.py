@@ -78,6 +78,7 @@ _LATER = (
     "training.shuffle_seed",
     "training.loss",
     "training.epochs",
+    "model.n_frozen_parameters",
     *(f"model.{key}" for key in CARRIED_KEYS),
     "optimizer.decay_norms_and_embeddings",
     "optimizer.stochastic_rounding",
@@ -113,7 +114,7 @@ def _plain(value: Any) -> Any:
 def moment_bytes(config: RunConfig, part: ModelPart) -> int:
     """Return the bytes of Adam's two moments, of which Muon keeps one."""
     saved = part.matrices if config.optimizer.name == "Muon" else 0
-    return DTYPE_BYTES[config.training.dtype] * (2 * part.numel - saved)
+    return DTYPE_BYTES[config.training.dtype] * (2 * part.trained - saved)
 
 
 def inner_state_bytes(config: RunConfig, part: ModelPart) -> int:
@@ -127,7 +128,7 @@ def checkpoint_bytes(config: RunConfig, part: ModelPart) -> int:
     if diloco.traits.outer_state is not OuterStateKind.FLAT:
         return inner_state_bytes(config, part)
     has_own_anchor = diloco.fragments > 1 or diloco.overlap_steps > 0 or config.training.dtype != "float32"
-    return inner_state_bytes(config, part) + (1 + has_own_anchor) * OUTER_BYTES * part.numel
+    return inner_state_bytes(config, part) + (1 + has_own_anchor) * OUTER_BYTES * part.trained
 
 
 def whole_checkpoint_bytes(config: RunConfig) -> int:

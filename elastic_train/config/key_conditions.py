@@ -163,6 +163,7 @@ TABLE: Mapping[str, KeyRule] = MappingProxyType(
         "model.print_after_conversion": KeyRule(off=False, reason="no converter runs"),
         **{f"model.{key}": KeyRule(when=_OF_A_FAMILY, is_error=True) for key in _OF_ALL_FAMILIES},
         "model.n_parameters": KeyRule(when=_WRAPPED, is_error=True),
+        "model.n_frozen_parameters": KeyRule(when=_WRAPPED, is_error=True),
         "model.load_balance_coeff": KeyRule(when=_EXPERTS, is_error=True),
         "model.n_kv_heads": KeyRule(when=_FAMILY("llama3", "qwen3", "gpt_oss"), is_error=True),
         "model.hidden_dim": KeyRule(when=_DENSE_LAYERS, is_error=True),

@@ -88,6 +88,15 @@ class Loaded:
     """The user's modules that the config's functions need, as a zip file. Loading alone never looks for them."""
     epochs: float | None = None
     """That the config's steps were counted from."""
+    is_trained: bool = False
+    """Whether the user's function was seen to give the model of a new run trained weights."""
+
+    def for_trained_model(self) -> Loaded:
+        """Return it with the outer optimizer for a trained model, as far as the config has left that open."""
+        outer = outer_settings(self.config, self.named, None, is_trained=True)
+        values = {key.removeprefix("diloco."): value for key, value in outer.values.items() if "diloco." in key}
+        config = replace(self.config, diloco=replace(self.config.diloco, **values))
+        return replace(self, config=config, outer_note=outer.note, left_open=tuple(outer.values), is_trained=True)
 
     def with_outer_note(self) -> Loaded:
         """Return it with the note on the outer optimizer as the last of its notes."""

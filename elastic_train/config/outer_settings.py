@@ -47,11 +47,14 @@ class OuterSettings(NamedTuple):
     note: str = ""
 
 
-def outer_settings(config: RunConfig, chosen: Collection[str], resumed: Mapping[str, Any] | None) -> OuterSettings:
+def outer_settings(
+    config: RunConfig, chosen: Collection[str], resumed: Mapping[str, Any] | None, *, is_trained: bool = False
+) -> OuterSettings:
     """Return the outer optimizer's settings that are not among the ``chosen`` keys.
 
     Args:
         resumed: the values in the config of the run that is resumed; None: the run is new.
+        is_trained: the model begins with trained weights even if the config names none.
     """
     diloco, replicas, steps = config.diloco, config.orchestrator.replicas, config.training.steps
     beta2 = {_BETA2: resumed[_BETA2]} if resumed is not None and _BETA2 in resumed and _BETA2 not in chosen else {}
@@ -64,7 +67,7 @@ def outer_settings(config: RunConfig, chosen: Collection[str], resumed: Mapping[
     syncs = max(1, -(-(steps - diloco.gradient_steps_of(steps)) // diloco.sync_every))
     run = f"{replicas} replica{'s' * (replicas > 1)} and {syncs} sync{'s' * (syncs > 1)}"
     if _LR not in chosen and _MOMENTUM not in chosen:
-        is_plain = bool(initial_path(config)) and not _asks_for_momentum(config, chosen)
+        is_plain = (is_trained or bool(initial_path(config))) and not _asks_for_momentum(config, chosen)
         fitting = _fitting(replicas, syncs) | (_PLAIN_AVERAGING if is_plain else {})
         unused = [_BETA2] if is_function(config.optimizer.name) else []
         values = {key: value for key, value in fitting.items() if key not in (*chosen, *unused)} | beta2
@@ -142,7 +145,8 @@ def _has_overlapped(stored: Mapping[str, Any]) -> bool:
 
 def _asks_for_momentum(config: RunConfig, chosen: Collection[str]) -> bool:
     """Return whether the config sets a key that has no meaning without momentum."""
-    return config.diloco.outer_warmup > 0 or (_NESTEROV in chosen and config.diloco.outer_nesterov)
+    diloco = config.diloco
+    return (_WARMUP in chosen and diloco.outer_warmup > 0) or (_NESTEROV in chosen and diloco.outer_nesterov)
 
 
 def _gain(replicas: int) -> float:

@@ -8,6 +8,7 @@ What every engine uses:
 - ``replica_group``: collectives between the ranks of one replica
 - ``int_record``: encodes the records that collectives carry
 - ``model_tensors``: the tensors that replicas keep equal: parameters and persistent buffers
+- ``frozen``: frozen parameters, of which replicas exchange only a hash
 
 One sync of the elastic engine, in its order:
 

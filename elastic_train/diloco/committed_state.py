@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from elastic_train.diloco.frozen import FROZEN_HASH, FrozenParameters
 from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.quorum import QuorumNumbering
 from elastic_train.diloco.recent_syncs import RecentSyncs
@@ -31,14 +32,17 @@ class CommittedState:
         replica_group: ReplicaGroup,
         *,
         numbering: QuorumNumbering | None = None,
+        frozen: FrozenParameters | None = None,
     ) -> None:
         """All ranks of a replica must construct it together.
 
         Args:
             fragments: of this rank's parameters, in the order in which they sync.
             numbering: of the quorums so far; None: there were none.
+            frozen: the rest of this rank's parameters, which count in the hashes.
         """
         self.fragments = fragments
+        self.frozen = frozen or FrozenParameters()
         self.numbering = numbering or QuorumNumbering()
         self.members: list[Member] = []
         """Slot and incarnation of each participant of the last commit."""
@@ -55,17 +59,16 @@ class CommittedState:
     @property
     def rank_hash(self) -> int:
         """Hash of this rank's shard."""
-        return combine(self._hashes)
+        return combine([*self._hashes, *self.frozen.header.values()])
 
     def rank_hash_with(self, fragment: int, candidate_hash: int) -> int:
         """Return the ``rank_hash`` that results if ``fragment`` commits the candidate with that hash."""
-        return combine(
-            [candidate_hash if i == fragment else committed_hash for i, committed_hash in enumerate(self._hashes)]
-        )
+        hashes = [candidate_hash if i == fragment else committed_hash for i, committed_hash in enumerate(self._hashes)]
+        return combine([*hashes, *self.frozen.header.values()])
 
     def is_sound(self) -> bool:
         """Return whether the memory still matches the committed hashes."""
-        return all(
+        return self.frozen.is_sound() and all(
             fragment.committed.hash() == committed_hash
             for fragment, committed_hash in zip(self.fragments, self._hashes, strict=True)
         )
@@ -93,17 +96,17 @@ class CommittedState:
         self.history |= {member.slot: CommitId(outer_step, state_hash) for member in members}
 
     def stage(self, snapshot: Snapshot) -> int:
-        """Load a snapshot's outer state into the candidates, and return their hash.
+        """Load a snapshot's outer state into the candidates, and return the ``rank_hash`` of its state.
 
         Raises:
             StateMismatch: the sizes differ.
-            KeyError: it has another number of fragments.
+            KeyError: it has another number of fragments, or no frozen parameters.
         """
         tensors = snapshot.sections[OUTER]
         for index, fragment in enumerate(self.fragments):
             fragment.stage(tensors[f"{index}.anchor"], tensors[f"{index}.momentum"])
         self._staged = [fragment.candidate.hash() for fragment in self.fragments]
-        return combine(self._staged)
+        return combine([*self._staged, *([snapshot.header[FROZEN_HASH]] if self.frozen else [])])
 
     def adopt(self, header: Mapping[str, Any], *, carried: Collection[int]) -> None:
         """Replace this rank's state with the staged one. ``carried`` fragments keep their local updates."""
@@ -128,6 +131,7 @@ class CommittedState:
             "retired": self.retired,
             "recent": self.recent.to_list(),
             "quorum_count": self.numbering.to_list(),
+            **self.frozen.header,
         }
 
 

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from elastic_train.config import DilocoConfig
 from elastic_train.diloco.commit import CommitProtocol
 from elastic_train.diloco.engine import LoopHooks, SyncListener
+from elastic_train.diloco.frozen import FrozenParameters
 from elastic_train.diloco.group_planner import GroupPlanner
 from elastic_train.diloco.in_doubt import AttemptLog
 from elastic_train.diloco.peer_collectives import PeerGroup
@@ -45,6 +46,7 @@ class Connections:
         memory: SharedMemory | None = None,
         registry: RegistryClient | None = None,
         group_planner: GroupPlanner | None = None,
+        frozen: FrozenParameters | None = None,
     ) -> None:
         """
         Args:
@@ -54,6 +56,7 @@ class Connections:
             memory: holds DiLoCo's fragments and snapshots for the next incarnation. None: use ordinary memory.
             registry: this rank's client of ``settings.registry``; None: make one.
             group_planner: prepares ``group``'s next set-ups, for a joiner since before its state; None: make one.
+            frozen: which the rank's server offers to peers that hold others.
         """
         self.settings = settings
         self.config = config
@@ -61,6 +64,7 @@ class Connections:
         self.group = group
         self.sync_events = sync_events
         self.memory = memory
+        self.frozen = frozen or FrozenParameters()
         self.numbering = QuorumNumbering(settings.quorums_before)
         self._hooks = hooks
         self._make_quorum_request = make_quorum_request
@@ -85,6 +89,7 @@ class Connections:
             host=settings.host,
         )
         self.endpoint = PeerEndpoint(settings, replica_group, registry, attempt_log, sync_events, memory)
+        self.endpoint.server.constant = self.frozen.served
         self.peer_group = PeerGroup(group, pin_memory=pin_memory, on_operation=hooks.on_alive)
         self.protocol = CommitProtocol(
             slot=settings.slot,

@@ -140,7 +140,12 @@ class ContributionBuilder:
         self._rereads_until = interval.tokens + interval.pending_tokens_of(interval.fragment)
 
     def _update_size(self, fragment: FlatFragment) -> UpdateSize:
-        """Return the size of the whole replica's pseudo-gradient, the same on all ranks."""
+        """Return the size of the whole replica's pseudo-gradient, the same on all ranks.
+
+        It is infinite if the frozen parameters have changed: the replica has then trained another model.
+        """
+        if not self._committed_state.frozen.are_sound(self._replica_group):
+            return UpdateSize(math.inf, math.inf)
         by_rank = self._replica_group.gather([float_bits(value) for value in fragment.update_size()])
         sizes = [UpdateSize(*map(float_of, bits)) for bits in by_rank]
         return UpdateSize(math.hypot(*(size.norm for size in sizes)), max(size.largest for size in sizes))

@@ -85,7 +85,9 @@ class ElasticEngine(OuterSync):
         self._peer_group = connections.peer_group
         self._hooks = hooks
         self._interval = Interval(schedule)
-        self._committed_state = CommittedState(fragments, replica_group, numbering=connections.numbering)
+        self._committed_state = CommittedState(
+            fragments, replica_group, numbering=connections.numbering, frozen=connections.frozen
+        )
         if recent is not None:
             self._committed_state.recent = recent
         memory = connections.memory
@@ -276,6 +278,9 @@ class ElasticEngine(OuterSync):
 
     def anchor(self) -> dict[str, torch.Tensor]:
         return {str(index): fragment.committed.anchor for index, fragment in enumerate(self._committed_state.fragments)}
+
+    def has_sound_frozen(self) -> bool:
+        return self._committed_state.frozen.is_sound()
 
     def lend_snapshot(self) -> Loan | None:
         return self._publisher.lend()
@@ -690,7 +695,7 @@ class ElasticEngine(OuterSync):
         caught_up = self._healer.catch_up(offer, self._last_vote, self._config.merge_alpha)
         if caught_up is CannotCatchUp.SPLIT:
             return self._fencing.handle_split(offer.outer_step, offer.slots)
-        if caught_up is CannotCatchUp.PREDECESSOR:
+        if isinstance(caught_up, CannotCatchUp):
             return self._fencing.handle_stale_reads(offer.outer_step, offer.slots)
         if caught_up is not None:
             self._discard_contribution()

@@ -222,6 +222,10 @@ class OuterSync(ABC):
     def momentum(self) -> Mapping[str, torch.Tensor]:
         """Return views of this rank's outer momentum shards by name; possibly none before the first outer step."""
 
+    def has_sound_frozen(self) -> bool:
+        """Return False if this rank's frozen parameters have changed. A checkpoint would make that permanent."""
+        return True
+
     def lend_snapshot(self) -> Loan | None:
         """Lend the host copy of the last commit's state, if the engine has one. The caller must end the loan soon."""
         return None

@@ -20,6 +20,7 @@ from elastic_train.diloco.engine import (
     Sync,
     SyncListener,
 )
+from elastic_train.diloco.frozen import NO_SOUND_COPY
 from elastic_train.diloco.interval import Interval
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.votes_and_weights import Excess, MemberStatus
@@ -112,6 +113,8 @@ class Fencing:
                 return self._heal_in_place("outlier", Outlier, attempt.outer_step, donors, attempt.excess)
             case MemberStatus.NON_FINITE:
                 if not donors:
+                    if not self._committed_state.frozen.are_sound(self._replica_group):
+                        raise Diverged(NO_SOUND_COPY)
                     error = NonFiniteUpdate if self._is_sound() else NonFinite
                     raise error(
                         f"no replica's parameters are finite at step {self._interval.next_step - 1}: the training has "
@@ -129,7 +132,7 @@ class Fencing:
         return self._heal_in_place("split", Diverged, outer_step, donors)
 
     def handle_stale_reads(self, outer_step: int, donors: Sequence[int]) -> Sync:
-        """Drop local updates on samples that ``donors`` have already. That is no fault of this replica's host."""
+        """Drop local updates that do not fit the state of ``donors``. That is no fault of this replica's host."""
         self._sync_events.on_fenced("behind", self._interval.outer_step)
         self._stale_fences += 1
         if self._stale_fences > _MAX_HEALS or (healed := self._heal(outer_step, donors, True)) is None:
@@ -167,7 +170,7 @@ class Fencing:
         return None
 
     def _is_sound(self) -> bool:
-        """Return whether anchor and momentum still have the committed hashes, on all ranks."""
+        """Return whether anchor, momentum and frozen parameters still have the committed hashes, on all ranks."""
         return self._replica_group.all(self._committed_state.is_sound())
 
     def _heal_if_corrupt(self) -> Sync | None:

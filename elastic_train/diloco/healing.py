@@ -4,13 +4,14 @@ A joiner first looks in its host's memory (``state_in_memory``), and fetches onl
 
 The full state is anchor, outer momentum, inner moments, nominal step, learning rate, token count, the CPU's random
 generator and the committed data positions. Anchor and momentum come from all donors, the rest from the primary one.
+Frozen parameters are fetched last, and only if this replica's are others (``frozen``).
 """
 
 from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from enum import Enum
 
@@ -18,9 +19,10 @@ from elastic_train import runtime
 from elastic_train.diloco.commit import YesVote
 from elastic_train.diloco.committed_state import CommitId, CommittedState, contradicts, history_in
 from elastic_train.diloco.engine import NoPeerState, StateSource, Sync, SyncKind, SyncListener, TrainerHooks
+from elastic_train.diloco.frozen import FROZEN, FROZEN_HASH, frozen_hash_of
 from elastic_train.diloco.interval import Interval
 from elastic_train.diloco.peer_endpoint import NO_STATE, PeerEndpoint
-from elastic_train.diloco.peers import DonorOffer, Peers
+from elastic_train.diloco.peers import DonorOffer, Peers, by_slot
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.snapshot_publisher import INNER, OUTER, SnapshotPublisher, full_hash
 from elastic_train.diloco.state_fetcher import StateFetcher
@@ -42,6 +44,8 @@ class CannotCatchUp(Enum):
     """That state does not descend from the replica's."""
     PREDECESSOR = "predecessor"
     """It has samples of the slot's previous incarnation, which this one has read again."""
+    FROZEN = "frozen"
+    """It has other frozen parameters, so the local updates are those of another model."""
 
 
 def report_own_heal(sync_events: SyncListener, slot: int, outer_step: int, rank_hash: int) -> Sync:
@@ -130,6 +134,8 @@ class Healer:
         history, donor_history = self._committed_state.history, history_in(snapshot.header)
         if contradicts(history, interval.outer_step, donor_history):
             return CannotCatchUp.SPLIT
+        if not self._committed_state.frozen.match(snapshot.header, self._replica_group):
+            return CannotCatchUp.FROZEN
         # Each sample must count once, so this replica must know which of its samples the donors' state has. Their
         # history names the last commit in which this slot took part:
         #
@@ -177,12 +183,13 @@ class Healer:
             if (newer := self.find_donors(offer.outer_step + 1, None)) is not None:
                 return self._heal(newer)
             logger.info("outer step %d in this host's memory is stale: no peer confirms it", offer.outer_step)
-        if (parts := self._fetch_missing(state_in_memory, offer, is_confirmed=confirmer != _NO_SLOT)) is None:
+        parts = self._fetch_missing(state_in_memory, offer, is_confirmed=confirmer != _NO_SLOT)
+        if parts is None or (frozen_bytes := self._match_frozen(parts[-1].snapshot, offer)) is None:
             self._peer_endpoint.loading = NO_STATE
             return None
         self._state_in_memory = None
         self._load(parts[0].snapshot, parts[-1].snapshot)
-        self._report(parts, confirmer, runtime.monotonic() - began)
+        self._report(parts, frozen_bytes, confirmer, runtime.monotonic() - began)
         self._interval.clear_pending()
         self._interval.begin(offer.outer_step)
         return Sync(kind=SyncKind.HEALED, outer_step=offer.outer_step)
@@ -201,6 +208,21 @@ class Healer:
         fetched = self._fetch(offer, [OUTER])
         return None if fetched is None else [state_in_memory.moments, StatePart.of(fetched)]
 
+    def _match_frozen(self, outer: Snapshot, offer: DonorOffer) -> Mapping[int, int] | None:
+        """Get the frozen parameters of a staged state. Return the bytes from each slot; None if the transfer failed.
+
+        They arrive in memory of their own, so that a failed transfer leaves this replica's state whole.
+        """
+        frozen = self._committed_state.frozen
+        if frozen.match(outer.header, self._replica_group):
+            return {}
+        wanted = combine(self._replica_group.gather_int(outer.header[FROZEN_HASH]))
+        offer = replace(offer, outer_step=0, state_hash=wanted)
+        if (fetched := self._fetcher.fetch(offer, [FROZEN], None, rank_hash=frozen_hash_of)) is None:
+            return None
+        frozen.load(fetched.snapshot, self._sync_events)
+        return by_slot(fetched.donors)
+
     def _load(self, moments: Snapshot, outer: Snapshot) -> None:
         """Load the staged outer state, and moments of its outer step or an earlier one.
 
@@ -217,9 +239,11 @@ class Healer:
         if full_hash(rank_hash, self._hooks.moments()) != moments.header["whole_hash"]:
             raise NoPeerState("the state in place differs from the sender's: it was damaged on the way")
 
-    def _report(self, parts: Sequence[StatePart], confirmer: int, duration_s: float) -> None:
+    def _report(
+        self, parts: Sequence[StatePart], frozen_bytes: Mapping[int, int], confirmer: int, duration_s: float
+    ) -> None:
         """Tell the donors and the log of a finished heal. The first part has the moments, the last the outer state."""
-        moments, donor_bytes = parts[0], Counter[int]()
+        moments, donor_bytes = parts[0], Counter(frozen_bytes)
         for part in parts:
             donor_bytes.update(part.donor_bytes)
         primary = self._peers.slot if donor_bytes else confirmer

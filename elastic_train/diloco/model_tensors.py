@@ -2,6 +2,8 @@
 
 A persistent buffer, such as the bias that balances experts, changes in training and decides the model's output. Other
 buffers are left out: each rank computes its RoPE cache, and every optimizer step zeroes the experts' token counts.
+
+Frozen parameters never change, so only the other tensors are averaged and have an outer state (``frozen``).
 """
 
 from __future__ import annotations
@@ -44,9 +46,18 @@ def synced_tensors(module: nn.Module) -> NamedTensors:
     return [*module.named_parameters(), *persistent_buffers(module)]
 
 
+def trained_tensors(module: nn.Module) -> NamedTensors:
+    """Return those of ``synced_tensors`` that training changes: all but the frozen parameters."""
+    return [*(each for each in module.named_parameters() if each[1].requires_grad), *persistent_buffers(module)]
+
+
+def frozen_parameters(module: nn.Module) -> NamedTensors:
+    return [(name, parameter) for name, parameter in module.named_parameters() if not parameter.requires_grad]
+
+
 def layout_of(module: nn.Module) -> TensorLayout:
     return tuple(
-        (name, tuple(local(tensor.detach()).shape), str(tensor.dtype)) for name, tensor in synced_tensors(module)
+        (name, tuple(local(tensor.detach()).shape), str(tensor.dtype)) for name, tensor in trained_tensors(module)
     )
 
 

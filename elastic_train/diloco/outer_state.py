@@ -18,7 +18,7 @@ import torch
 from torch import nn
 
 from elastic_train import host_kernels
-from elastic_train.diloco.model_tensors import layout_of, persistent_buffers, synced_tensors
+from elastic_train.diloco.model_tensors import layout_of, persistent_buffers, synced_tensors, trained_tensors
 from elastic_train.diloco.votes_and_weights import UpdateSize
 from elastic_train.host_kernels import BLOCK, Floats, in_parallel
 from elastic_train.peer_ckpt.client import Allocate
@@ -41,6 +41,9 @@ def split(model_parts: Sequence[nn.Module], fragments: int) -> list[nn.Module]:
     goes to the fragment that is the smallest so far, the first of equals. A module that shares parameters with one
     added before goes with it. So every parameter is in exactly one fragment, which depends on shapes alone: the same
     on every replica. A persistent buffer goes with its module. One fragment is the whole model.
+
+    Frozen parameters count towards the sizes, though they never sync: the fragments of a resumed run must stay those
+    that it began with. So a fragment may have nothing to sync.
 
     Raises:
         ValueError: more fragments than layers, or parameters shared by modules that are in different fragments.
@@ -146,7 +149,7 @@ class _Overlap(NamedTuple):
 
 
 class FlatFragment:
-    """The parameters of one fragment, as a flat range of numbers, and their outer state.
+    """The trained parameters of one fragment, as a flat range of numbers, and their outer state.
 
     The persistent buffers are at the end of the range. All methods treat them as parameters.
     """
@@ -172,11 +175,11 @@ class FlatFragment:
             from_rounded: measure updates from the anchor as the parameters' type holds it. Otherwise the error of that
                 rounding counts as an update, and takes back the anchor's small steps.
         """
-        named = synced_tensors(module)
+        named = trained_tensors(module)
         self._views = [local(parameter.detach()) for _, parameter in named]
         self.layout = layout_of(module)
         self._starts = [0, *accumulate(view.numel() for view in self._views)]
-        self.buffers_start = self._starts[len(list(module.parameters()))]
+        self.buffers_start = self._starts[sum(parameter.requires_grad for parameter in module.parameters())]
         """Offset of the first buffer; ``numel`` if there is none."""
         self.numel = self._starts.pop()
         self.parameter_device = self._views[0].device if self._views else device

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from elastic_train import runtime
 from elastic_train.diloco.engine import SyncListener
+from elastic_train.diloco.frozen import FROZEN
 from elastic_train.diloco.int_record import IntRecord
 from elastic_train.diloco.peers import NO_OFFER, DonorOffer, Peers
 from elastic_train.diloco.replica_group import ReplicaGroup
@@ -90,7 +91,7 @@ class StateFetcher:
         self,
         offer: DonorOffer,
         sections: Sequence[str],
-        into: Destination,
+        into: Destination | None,
         *,
         rank_hash: Callable[[Snapshot], int],
         is_wanted: Callable[[], bool] = lambda: True,
@@ -119,7 +120,7 @@ class StateFetcher:
             self._peers.fetch,
             offer,
             sections,
-            [OUTER],
+            [OUTER, FROZEN],
             alive=check_wanted,
             on_progress=self._sync_events.on_transfer_progress,
             into=into,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from typing import Any
 
+from elastic_train.config.section import is_function
 from elastic_train.observe.terminal import printable
 from elastic_train.run_state.learning import RANDOM_WEIGHTS, HeldOutLoss, LossPoint
 from elastic_train.run_state.state import RunState
@@ -94,7 +95,9 @@ def subject(run_state: RunState) -> str:
     if run_subject.parameters:
         parts.append(f"{run_subject.parameters:,} parameters")
     if run_subject.weights:
-        weights = "random weights" if run_subject.weights == RANDOM_WEIGHTS else f"the weights in {run_subject.weights}"
+        # The user's function may load weights.
+        unnamed = "the weights that its function gives it" if is_function(run_subject.model) else "random weights"
+        weights = unnamed if run_subject.weights == RANDOM_WEIGHTS else f"the weights in {run_subject.weights}"
         parts.append(f"{'begun from' if run_state.tokens_before or run_state.resumed_from else 'from'} {weights}")
     if run_state.resumed_from is not None:
         parts.append(f"resumed at step {run_state.first_step}")

@@ -13,6 +13,7 @@ import torch
 import xxhash
 
 from elastic_train import runtime
+from elastic_train.device import side_stream
 from elastic_train.net.http_server import BadRequest, HttpRequest, TokenServer
 from elastic_train.net.tls import Tls
 from elastic_train.peer_ckpt.channel import CHECKSUMS, MIN_TIMEOUT_S, Channel, ChannelBroken, Channels, pieces
@@ -104,6 +105,8 @@ class PeerServer:
             raise ValueError(f"{keep} snapshots in chunks of {part_bytes} bytes cannot be served")
         self.make_snapshot: MakeSnapshot | None = None
         """If set, it answers for the published snapshots. A request must then name one section."""
+        self.constant: Snapshot | None = None
+        """If set, it answers each request for a section of its own, whatever is published. Its outer step is 0."""
         self._status = status
         self._on_served = on_served
         self._keep = keep
@@ -197,7 +200,7 @@ class PeerServer:
         snapshot = snapshots[outer_step]
         if not _check_readable(request, snapshot, sections):
             return
-        if joiner:
+        if joiner and snapshot is not self.constant:
             self._remember_header(snapshot, joiner)
         size = sum(tensor.nbytes for section in sections for tensor in snapshot.sections[section].values())
         layout = Layout.of(snapshot, sections, chunk_bytes_of(size, self._part_bytes))
@@ -226,12 +229,12 @@ class PeerServer:
             raise BadRequest(f"{section} has no bytes {chunk.start} to {chunk.stop}")
         try:
             with self._sending_to(joiner), snapshot.reading(section, request.cut_off) as tensors:
+                tensor_list, chunk = _on_host(list(tensors.values()), chunk)
                 if request.arguments.get("by") == _CHANNEL and _CHANNEL in request.connection_state:
-                    _send_over_channel(request, pieces(list(tensors.values()), chunk))
+                    _send_over_channel(request, pieces(tensor_list, chunk))
                     return
                 request.begin_response(chunk.size + CHECKSUM_BYTES, _BYTES)
                 digest = xxhash.xxh3_64()
-                tensor_list = list(tensors.values())
                 for index, start, stop in spans([tensor.nbytes for tensor in tensor_list], chunk):
                     self._send_bytes(request, tensor_list[index], start, stop, digest)
                 # File pages may still be queued in the socket when the section is overwritten. This checksum then
@@ -289,6 +292,8 @@ class PeerServer:
 
     def _wait_for_snapshots(self, request: HttpRequest, section: str) -> dict[int, Snapshot] | None:
         """Wait for the requested outer step and return all published snapshots; else refuse and return None."""
+        if self.constant is not None and section in self.constant.sections:
+            return {0: self.constant}
         outer_step = _number(request, "outer_step", 0)
         wait_s = min(_number(request, "wait_ms", 0) / 1000, _WAIT_S)
         if (make_snapshot := self.make_snapshot) is not None:
@@ -327,6 +332,18 @@ class PeerServer:
                 self._requests_by_joiner[joiner] -= 1
                 if not self._requests_by_joiner[joiner]:
                     del self._requests_by_joiner[joiner]
+
+
+def _on_host(tensors: list[torch.Tensor], chunk: Chunk) -> tuple[list[torch.Tensor], Chunk]:
+    """Return host tensors and the chunk's place in them. Of tensors on an accelerator, only the chunk is copied."""
+    if all(tensor.is_cpu for tensor in tensors):
+        return tensors, chunk
+    with side_stream(tensors[0].device, after_main=False):
+        copies = [
+            tensors[index].view(-1).view(torch.uint8)[start:stop].cpu()
+            for index, start, stop in spans([tensor.nbytes for tensor in tensors], chunk)
+        ]
+    return copies, Chunk(section=chunk.section, start=0, stop=chunk.size)
 
 
 def _send_over_channel(request: HttpRequest, content: list[memoryview]) -> None:

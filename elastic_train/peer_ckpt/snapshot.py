@@ -33,12 +33,15 @@ class _Reader(NamedTuple):
 class Snapshot:
     """Tensors in named sections, with a header that describes them; immutable."""
 
-    def __init__(self, header: Mapping[str, Any], sections: Mapping[str, Mapping[str, torch.Tensor]]) -> None:
+    def __init__(
+        self, header: Mapping[str, Any], sections: Mapping[str, Mapping[str, torch.Tensor]], *, is_on_host: bool = True
+    ) -> None:
         """
         Args:
             header: outer_step, rank_hash, state_hash, history and other metadata. It is copied through JSON, so keys
                 become strings and tuples lists.
             sections: contiguous host tensors by name, which are not copied. The names of sections are identifiers.
+            is_on_host: False: the tensors may lie on an accelerator, and a server copies each chunk that it sends.
 
         Raises:
             TypeError: JSON cannot express the header.
@@ -48,7 +51,7 @@ class Snapshot:
             if not section.isidentifier():
                 raise ValueError(f"a section cannot be called {section!r}")
             for name, tensor in tensors.items():
-                if tensor.device.type != "cpu" or not tensor.is_contiguous():
+                if (is_on_host and tensor.device.type != "cpu") or not tensor.is_contiguous():
                     raise ValueError(f"{section}/{name} is not a contiguous host tensor")
         self._header: Mapping[str, Any] = MappingProxyType(json.loads(json.dumps(dict(header))))
         self._sections: Mapping[str, Mapping[str, torch.Tensor]] = MappingProxyType(

@@ -82,7 +82,7 @@ class FaultPlan:
             torch.distributed.distributed_c10d._abort_process_group()
 
         def set_first_weight(value: float) -> None:
-            shards = (local(p.detach()) for part in model_parts for p in part.parameters())
+            shards = (local(p.detach()) for part in model_parts for p in part.parameters() if p.requires_grad)
             next(shard for shard in shards if shard.numel()).view(-1)[0] = value
 
         def flip_bit() -> None:

@@ -76,6 +76,9 @@ class ModelTrainer(Protocol):
     def load_initial_weights(self) -> None:
         """Load the weights that a new run starts from, if the config names any."""
 
+    def load_frozen_weights(self) -> None:
+        """On a joiner: try to get the frozen parameters without a peer. The heal checks them."""
+
     def warm_up(self) -> None:
         """On a joiner: do what makes the first step slow, before any peer waits for it."""
 
@@ -122,6 +125,9 @@ class TrainingLoop:
 
         incarnation = context.incarnation
         restored = None if incarnation.joining else self._load_first_state()
+        if incarnation.joining and not context.config.diloco.traits.heals_in_quorum:
+            # A heal in the quorum is torchft's, and brings all parameters.
+            trainer.load_frozen_weights()
         self._data_events = DataEvents(context, state.dataloader, events, counts_data=trainer.counts_data)
         if not (incarnation.joining or incarnation.restores):
             self._log_plan()

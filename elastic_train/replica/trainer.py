@@ -47,6 +47,7 @@ from elastic_train.replica.titan.step_parts import StepParts
 from elastic_train.replica.titan.throw_away_step import builds_slowly, throw_away_step
 from elastic_train.replica.titan.translate import translate
 from elastic_train.replica.training_state import StepCounters, TrainingState
+from elastic_train.replica.weights.frozen import rebuild_frozen
 from elastic_train.replica.weights.loading import load_weights
 from elastic_train.replica.wrapped.model import WrappedModel
 from elastic_train.storage.line_file import LineFile
@@ -175,6 +176,10 @@ class ElasticTrainer(Trainer):
         elif settings.initial_load_path is not None:
             adapter = spec.state_dict_adapter(self.model_config, None) if settings.initial_load_in_hf else None
             load_weights(self.model_parts, location(settings.initial_load_path), adapter)
+
+    def load_frozen_weights(self) -> None:
+        if isinstance(model := self.model_parts[0], WrappedModel):
+            rebuild_frozen(model, self.context)
 
     def warm_up(self) -> None:
         if not builds_slowly(self.context.config):

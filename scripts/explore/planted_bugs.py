@@ -97,6 +97,9 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
     "lighthouse_wait_ignores_drains": (
         Change("replica.engines.elastic.builder._await_lighthouse", "hooks.on_wait()", "hooks.on_alive()"),
     ),
+    "heal_trusts_its_frozen_weights": (
+        Change("diloco.frozen.FrozenParameters.match", "return not self or", "return True or"),
+    ),
     # Data positions.
     "overlap_is_thrown_away": (
         Change("config.outer_settings.choose_merge_alpha", "{MERGE_ALPHA: _WITH_OVERLAP}", "{}"),

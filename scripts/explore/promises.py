@@ -14,7 +14,7 @@ from elastic_train.diloco.engine import Sync, SyncKind
 from scripts.explore.kernel import KERNEL
 from scripts.explore.ranks import Rank
 from scripts.explore.schedule import Settings
-from scripts.explore.stand_ins.model import FIRST_WEIGHT, HALF, MOMENTUM, Batches, Sample, rows_of
+from scripts.explore.stand_ins.model import FIRST_WEIGHT, FROZEN, HALF, MOMENTUM, Batches, Sample, frozen_of, rows_of
 
 _ROUNDING = 1e-4
 
@@ -173,6 +173,9 @@ class Promises:
         if sync is not None and sync.kind is SyncKind.HEALED and not self._settings.gradient_steps:
             replica.is_damaged &= any(other.in_next_pass for other in replica.ranks.values())
         self._has_lost_updates |= engine.outer_step > 0 if sync is None else self._loses_updates(sync)
+        frozen = frozen_of(rank.loop.state.model_parts)
+        if frozen is not None and not np.array_equal(frozen, FROZEN):
+            raise Broken("one_model", f"{replica} has other frozen weights than the run began with")
         rows, counted = rows_of(engine.successor), tuple(row[3] for row in positions.to_list())
         shard = 0 if self._settings.compression == "none" else rank.number
         key = (shard, engine.successor.outer_step, counted, rows[:, FIRST_WEIGHT:].tobytes())

@@ -135,6 +135,7 @@ class Settings:
     shared_memory: bool = False
     prepare_groups: bool = False
     standby: bool = False
+    has_frozen: bool = False
     has_default_timeouts: bool = False
     step_s: float = 0.05
     build_s: float = 0.05
@@ -159,6 +160,7 @@ class Settings:
                 procs_per_replica=self.ranks,
                 hosts_per_replica=max(1, self.hosts),
             ),
+            model=replace(config.model, n_frozen_parameters=1 if self.has_frozen else None),
             lighthouse=replace(config.lighthouse, host=CONTROLLER_HOST),
             scheduler=replace(config.scheduler, kind="ssh" if self.hosts else "local"),
             training=replace(
@@ -224,7 +226,8 @@ def default_merge_alpha() -> float:
 
 def draw(seed: int) -> Schedule:
     chance = random.Random(seed)
-    settings = _draw_settings(chance)
+    # By the seed itself, which leaves the other draws of every seed as they are.
+    settings = replace(_draw_settings(chance), has_frozen=seed % 5 == 1)
     faults = _FaultDrawer(chance, settings).draw()
     return Schedule(seed, settings, tuple(faults))
 

@@ -14,6 +14,13 @@ from tests.support.own_model import EXAMPLE, THROUGH_A_KILL, check_training, ent
 from tests.support.published_models import write_held_out
 from tests.support.whole_runs import wait_for_losses
 
+FREEZING = """
+def partly_frozen(vocab_size):
+    model = Recurrent(vocab_size)
+    model.embedding.requires_grad_(False)
+    return model
+"""
+
 DRAWING = """
 import os
 import torch
@@ -41,10 +48,13 @@ def test_a_model_that_is_no_transformer_trains_through_a_kill(
 ) -> None:
     config = enter_copy(tmp_path, monkeypatch)
     mine = config.parent
+    with config.with_suffix(".py").open("a") as file:
+        file.write(FREEZING)
     tokens = write_held_out(tmp_path / "held_out.jsonl", ensure_corpus().tokenizer, 32)
     run = launch(
         str(config), *THROUGH_A_KILL, "--validation.dataset", str(tmp_path / "held_out.jsonl"),
         "--validation.holdout", "0", "--validation.enable", "true", "--scheduler.kind", "process",
+        "--model.name", "recurrent:partly_frozen", "--diloco.fragments", "2", "--diloco.sync_every", "4",
     )  # fmt: skip
     run.wait_for_event("run_started", 120)
     # No rank needs this file, and nothing that reads the run may import it.
@@ -53,7 +63,7 @@ def test_a_model_that_is_no_transformer_trains_through_a_kill(
 
     _, last = wait_for_losses(run, 200).values()
 
-    check_training(run.events())
+    check_training(events := run.events())
     for command, *flags in (["status"], ["report"], ["export", "--out", "model"]):
         assert not cli.main([command, str(run.run_dir), *flags], standalone_mode=False)
     spec = importlib.util.spec_from_file_location("example", EXAMPLE / "recurrent.py")
@@ -61,6 +71,13 @@ def test_a_model_that_is_no_transformer_trains_through_a_kill(
     load_model(model := example.Recurrent(2048), mine / "model" / "model.safetensors")
     loss = torch.nn.functional.cross_entropy(model(tokens[:, :-1]).flatten(0, 1), tokens[:, 1:].flatten())
     assert loss.item() == pytest.approx(last, abs=1e-4)
+    torch.manual_seed(0)
+    assert torch.equal(model.embedding.weight, example.Recurrent(2048).embedding.weight)
+    trained = sum(parameter.nbytes for parameter in model.parameters()) - model.embedding.weight.nbytes
+    sent = [event["bytes"] for event in events if event["event"] == "sync_committed" and event["replica"] == 0]
+    assert sum(sent[:2]) == pytest.approx(trained, rel=0.01)
+    # The restarted replica has built the embedding by itself.
+    assert not any("frozen" in event["text"] for event in events if event["event"] == "note")
 
 
 @pytest.mark.slow

@@ -55,6 +55,9 @@ class Outer:
     def anchor(self) -> dict[str, torch.Tensor]:
         return {"0": self.flats[0]}
 
+    def has_sound_frozen(self) -> bool:
+        return True
+
     def momentum(self) -> dict[str, torch.Tensor]:
         return {"0": self.flats[1]}
 

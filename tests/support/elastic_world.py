@@ -20,6 +20,7 @@ from elastic_train.config import DilocoConfig
 from elastic_train.diloco.connections import Connections
 from elastic_train.diloco.elastic import ElasticEngine
 from elastic_train.diloco.engine import Sync
+from elastic_train.diloco.frozen import FrozenParameters
 from elastic_train.diloco.interval import Trained
 from elastic_train.diloco.outer_state import flatten
 from elastic_train.diloco.quorum import Quorum, QuorumRequest
@@ -184,9 +185,13 @@ class Replica:
             hooks=hooks,
             sync_events=sync_events,
             registry=self.registry_client,
+            frozen=self.make_frozen(incarnation),
         )
         schedule = OuterSchedule(steps=steps, sync_every=config.sync_every, fragments=config.fragments)
         self.engine = self.make_engine(self.connections, schedule)
+
+    def make_frozen(self, incarnation: int) -> FrozenParameters:
+        return FrozenParameters()
 
     def make_engine(self, connections: Connections, schedule: OuterSchedule) -> ElasticEngine:
         hooks: Any = self
@@ -331,10 +336,12 @@ class World:
 
 
 @contextlib.contextmanager
-def world(replicas: int, config: DilocoConfig = CONFIG, *, steps: int = 100) -> Iterator[World]:
+def world(
+    replicas: int, config: DilocoConfig = CONFIG, *, steps: int = 100, replica_class: type[Replica] = Replica
+) -> Iterator[World]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("GLOO_SOCKET_IFNAME", "lo")
-        run = World(replicas, config, steps=steps)
+        run = World(replicas, config, steps=steps, replica_class=replica_class)
         try:
             yield run
         finally:

@@ -14,6 +14,7 @@ from torch import nn
 from elastic_train.config import DilocoConfig
 from elastic_train.diloco.connections import Connections
 from elastic_train.diloco.engine import Sync
+from elastic_train.diloco.frozen import FrozenParameters
 from elastic_train.diloco.gradients.engine import GradientEngine
 from elastic_train.diloco.gradients.hooks import PassResult
 from elastic_train.diloco.gradients.model_state import ModelState
@@ -31,11 +32,12 @@ _WIDTH = 6
 _MASKED = -100
 
 
-def make_model() -> tuple[nn.Module, torch.optim.Optimizer]:
-    """Return the same model in every call."""
+def make_model(*, freezes: bool = False) -> tuple[nn.Module, torch.optim.Optimizer]:
+    """Return the same model in every call. ``freezes`` its first matrix."""
     model, generator = nn.Sequential(nn.Linear(_WIDTH, 8), nn.Tanh(), nn.Linear(8, _WIDTH)), torch.Generator()
     for parameter in model.parameters():
         nn.init.normal_(parameter, std=0.3, generator=generator)
+    model[0].weight.requires_grad_(not freezes)
     # With the usual epsilon, rounding would decide the direction of the smallest gradients.
     return model, torch.optim.AdamW(model.parameters(), lr=0.01, eps=1e-3, weight_decay=0.1, fused=True)
 
@@ -52,16 +54,20 @@ class GradientReplica(Replica):
     """``StepHooks`` of one rank, with its engine. ``position`` counts the micro-batches of each slot."""
 
     engine: Any
+    freezes = False
+
+    def make_frozen(self, incarnation: int) -> FrozenParameters:
+        self.model, self.optimizer = make_model(freezes=self.freezes)
+        return FrozenParameters([self.model])
 
     def make_engine(self, connections: Connections, schedule: OuterSchedule) -> Any:
-        self.model, self.optimizer = make_model()
         self.trained: list[tuple[int, MicroBatch]] = []
         """Each pass, with its step."""
         hooks: Any = self
         return GradientEngine(
             connections,
             schedule=replace(schedule, gradient_steps=schedule.steps),
-            state=ModelState([self.model], [self.optimizer]),
+            state=ModelState([self.model], [self.optimizer], connections.frozen),
             shape=SHAPE,
             hooks=hooks,
             layout_digest=0,
@@ -120,8 +126,10 @@ class GradientReplica(Replica):
 
 
 @contextlib.contextmanager
-def gradient_world(steps: int, config: DilocoConfig = GRADIENTS) -> Iterator[World]:
+def gradient_world(
+    steps: int, config: DilocoConfig = GRADIENTS, *, replica_class: type[GradientReplica] = GradientReplica
+) -> Iterator[World]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("GLOO_SOCKET_IFNAME", "lo")
-        with contextlib.closing(World(SHAPE.replicas, config, steps=steps, replica_class=GradientReplica)) as run:
+        with contextlib.closing(World(SHAPE.replicas, config, steps=steps, replica_class=replica_class)) as run:
             yield run

@@ -67,6 +67,8 @@ class Shape:
 
     parameters: int = 0
     """Of a wrapped model; 0 until it has been built."""
+    frozen: int = 0
+    """Those of them that are not trained."""
 
     @property
     def kv_dim(self) -> int:

@@ -55,6 +55,8 @@ class ModelPart:
     """Its parameters."""
     matrices: int
     """Those in the layers' matrices, which Muon can train."""
+    trained: int
+    """Those that are not frozen. Only they have gradients, moments and an outer state."""
 
 
 def layer(shape: Shape, number: int = 0) -> list[Weight]:
@@ -131,7 +133,13 @@ def total(shape: Shape) -> int:
 
 def whole(shape: Shape) -> ModelPart:
     weights = (weight for number in range(shape.layers) for weight in layer(shape, number))
-    return ModelPart(numel=total(shape), matrices=sum(weight.numel for weight in weights if weight.is_matrix))
+    matrices = sum(weight.numel for weight in weights if weight.is_matrix)
+    return ModelPart(numel=total(shape), matrices=trained(shape, matrices), trained=trained(shape, total(shape)))
+
+
+def trained(shape: Shape, numel: int) -> int:
+    """Return how many of ``numel`` parameters are trained, if the frozen ones are spread evenly. One at least is."""
+    return max(1, numel - numel * shape.frozen // total(shape)) if shape.frozen else numel
 
 
 def active(shape: Shape) -> int:

@@ -183,6 +183,9 @@ class ModelConfig:
     n_parameters: PositiveInt | None = None
     """Parameters of a model of transformers or of your own. The run counts them, and finds its other sizes too."""
 
+    n_frozen_parameters: PositiveInt | None = None
+    """Those of them with requires_grad = False. The run counts them for its estimates of memory and traffic."""
+
     load_balance_coeff: NonNegative | None = None
     """Step of the bias that steers tokens to the less used experts; 0: leave the bias alone. Unset: 0 from weights in
     Hugging Face's format, else 0.001."""
@@ -256,6 +259,7 @@ def _outline(model: ModelConfig) -> Shape:
         is_tied=bool(model.tie_embeddings),
         positions=model.max_seq_len or MOST_POSITIONS,
         parameters=model.n_parameters or 0,
+        frozen=model.n_frozen_parameters or 0,
     )
 
 

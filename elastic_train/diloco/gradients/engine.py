@@ -34,6 +34,7 @@ from elastic_train.diloco.engine import (
     SyncKind,
 )
 from elastic_train.diloco.fencing import HealsInPlace
+from elastic_train.diloco.frozen import NO_SOUND_COPY
 from elastic_train.diloco.gradients.commit_log import CommitLog
 from elastic_train.diloco.gradients.donor import PieceDonor
 from elastic_train.diloco.gradients.hooks import StepHooks
@@ -50,7 +51,7 @@ from elastic_train.diloco.peers import PeerState
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus
 from elastic_train.lighthouse.members import Member
-from elastic_train.tensors.hashes import combine, hash_tensors, hash_text
+from elastic_train.tensors.hashes import combine, hash_text
 from elastic_train.tensors.shards import export_tensors
 
 _POLL_S = 0.01
@@ -185,13 +186,16 @@ class GradientEngine(OuterSync):
             self._connections.leave()
 
     def anchor_hash(self, gather: Callable[[int], list[int]]) -> str:
-        return hash_text(combine(gather(hash_tensors(self._state.weights()))))
+        return hash_text(combine(gather(self._state.weights_hash())))
 
     def anchor(self) -> Mapping[str, torch.Tensor]:
         return self._state.weights()
 
     def momentum(self) -> Mapping[str, torch.Tensor]:
         return {}
+
+    def has_sound_frozen(self) -> bool:
+        return self._state.frozen.is_sound()
 
     def recent_losses(self) -> list[float]:
         return self._commit_log.losses()
@@ -238,6 +242,8 @@ class GradientEngine(OuterSync):
             case MemberStatus.DIVERGED:
                 cause, error = ("diverged", Diverged) if math.isfinite(largest) else ("non_finite", NonFinite)
                 return self._heals.run(cause, error, self._outer_step, self._heal)
+            case _ if not self._state.frozen.are_sound(self._replica_group):
+                raise Diverged(NO_SOUND_COPY)
             case _:
                 raise NonFinite(
                     f"no replica's parameters are finite at step {self.next_step - 1}: the training has diverged; "
@@ -315,10 +321,12 @@ class GradientEngine(OuterSync):
         # and the next compares and ends the quorum. In a quorum's first step, the reports have just compared them.
         releases = quorum.has_leaver or (not quorum.commits and self._hooks.is_draining())
         is_checked = pauses or releases or schedule.passes(outer_step, schedule.sync_every)
+        # A lone replica has no peer to compare with. Its report for a quorum shows damage to the frozen parameters.
+        is_damaged = is_checked and len(quorum.shares) == 1 and not self.has_sound_frozen()
         outcome = self._runner.finish(
             quorum,
             compares_states=is_checked and quorum.commits > 0,
-            wants_quorum=pauses or releases or self._wants_quorum(quorum),
+            wants_quorum=pauses or releases or is_damaged or self._wants_quorum(quorum),
         )
         if outcome.step is None:
             return self._prepare_retry(outcome, runtime.monotonic() - began)
@@ -547,6 +555,7 @@ class GradientEngine(OuterSync):
             "retired": self._retired,
             "losses": self._commit_log.losses(),
             "extra": self._hooks.counters(),
+            **self._state.frozen.header,
         }
 
     # -- the change to DiLoCo ------------------------------------------------------------------------------------------

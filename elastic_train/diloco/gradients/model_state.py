@@ -1,6 +1,7 @@
-"""A rank's parameters, persistent buffers and moments: what every replica has alike after every step.
+"""A rank's trained parameters, persistent buffers and moments: what every replica has alike after every step.
 
 A joiner gets them in pieces. The optimizer treats each parameter by itself, so each piece can be of another step.
+Frozen parameters are in no piece, and count only in the hashes.
 """
 
 from __future__ import annotations
@@ -15,8 +16,9 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
+from elastic_train.diloco.frozen import FrozenParameters
 from elastic_train.diloco.model_tensors import persistent_buffers
-from elastic_train.tensors.hashes import hash_tensors
+from elastic_train.tensors.hashes import combine, hash_tensors
 from elastic_train.tensors.shards import StateMismatch, load_optimizer, load_tensors, local
 
 PARTS = 4096
@@ -50,9 +52,15 @@ WHOLE = Piece(0, PARTS)
 class ModelState:
     """The live tensors of one rank. Nothing here communicates."""
 
-    def __init__(self, model_parts: Sequence[nn.Module], optimizers: Iterable[torch.optim.Optimizer]) -> None:
+    def __init__(
+        self,
+        model_parts: Sequence[nn.Module],
+        optimizers: Iterable[torch.optim.Optimizer],
+        frozen: FrozenParameters | None = None,
+    ) -> None:
         model = nn.ModuleList(model_parts)
-        self.parameters: list[nn.Parameter] = list(model.parameters())
+        self.parameters: list[nn.Parameter] = [each for each in model.parameters() if each.requires_grad]
+        self.frozen = frozen or FrozenParameters()
         self._buffers = persistent_buffers(model)
         self._optimizers = list(optimizers)
         self._optimizer_of = {
@@ -83,11 +91,14 @@ class ModelState:
         }
 
     def hash(self) -> int:
-        return hash_tensors(self.tensors())
+        return self._with_frozen(hash_tensors(self.tensors()))
+
+    def weights_hash(self) -> int:
+        return self._with_frozen(hash_tensors(self.weights()))
 
     def largest_weight(self) -> float:
-        """Return the largest magnitude among the weights; infinity if one is not finite."""
-        return _largest(self.weights().values())
+        """Return the largest magnitude among the weights; infinity if one is not finite, or frozen and changed."""
+        return _largest(self.weights().values()) if self.frozen.is_sound() else math.inf
 
     def norm(self) -> float:
         """Return the Euclidean norm of the weights and moments. It differs in its last bits between devices."""
@@ -137,6 +148,9 @@ class ModelState:
     def drop_gradients(self, piece: Piece = WHOLE) -> None:
         for index in self._indices(piece):
             self.parameters[index].grad = None
+
+    def _with_frozen(self, own_hash: int) -> int:
+        return combine([own_hash, self.frozen.rehash()]) if self.frozen else own_hash
 
     def _indices(self, piece: Piece) -> range:
         return range(bisect_left(self._starts, piece.start), bisect_left(self._starts, piece.stop))

@@ -10,6 +10,8 @@ transfer. Instead the joiner becomes a member that sends zeros, which gives it t
 
 This works because a parameter's step depends only on that parameter, its moments and the clipped mean. So the joiner
 gets the same bits as its peers. It needs memory for only one piece and its means, however long the heal takes.
+
+If its frozen parameters are not those of the donors, it fetches theirs after the last piece, in one transfer.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import torch
@@ -25,6 +28,7 @@ import torch
 from elastic_train import runtime
 from elastic_train.config.derived import FIRST_PIECE_SHARE, PIECE_GROWTH
 from elastic_train.diloco.connections import Connections
+from elastic_train.diloco.frozen import FROZEN, FROZEN_HASH
 from elastic_train.diloco.gradients.hooks import StepHooks
 from elastic_train.diloco.gradients.model_state import PARTS, ModelState, Piece
 from elastic_train.diloco.gradients.step import AveragedStep
@@ -33,6 +37,7 @@ from elastic_train.diloco.peers import DonorOffer, Peers, Progress, by_slot
 from elastic_train.futures import in_daemon_thread
 from elastic_train.lighthouse.members import Member
 from elastic_train.peer_ckpt.client import Donor, Fetched, TransferFailed
+from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.tensors.hashes import hash_tensors
 
 logger = logging.getLogger(__name__)
@@ -41,6 +46,8 @@ _BACKLOG_PIECES = 3
 """A piece is given up for a smaller one before its means take more memory than this many of the largest."""
 _BEGIN_S = 1.0
 """How long a joiner holds up a step until a donor has copied the piece."""
+_FROZEN_PIECE = Piece(PARTS, PARTS)
+"""Stands for the frozen parameters. No step changes them, so they have no gradients and no outer step."""
 
 
 class _MissedStep(NamedTuple):
@@ -52,6 +59,7 @@ class _PieceFetch:
     """A piece on its way to one rank, and the steps that were committed since it was copied."""
 
     def __init__(self, piece: Piece, offer: DonorOffer, peers: Peers, on_progress: Progress) -> None:
+        """For the frozen parameters, the offer has the hash of this rank's."""
         self.piece = piece
         self.outer_step = offer.outer_step
         self.backlog: list[_MissedStep] = []
@@ -70,10 +78,12 @@ class _PieceFetch:
                 self.has_begun.set()
                 on_progress(received, total, donors)
 
-        sections = [self.piece.section]
+        is_frozen = self.piece == _FROZEN_PIECE
+        sections = [FROZEN if is_frozen else self.piece.section]
         try:
             fetched = peers.fetch(offer, sections, sections, alive=check_wanted, on_progress=report)
-            if hash_tensors(fetched.snapshot.sections[self.piece.section]) != fetched.snapshot.header["whole_hash"]:
+            wanted = offer.state_hash if is_frozen else fetched.snapshot.header["whole_hash"]
+            if hash_tensors(fetched.snapshot.sections[sections[0]]) != wanted:
                 raise TransferFailed("the other replicas sent copies that differ")
         except (TransferFailed, KeyError, RuntimeError, ValueError, OSError) as error:
             logger.info("%s of outer step %d could not be fetched: %s", sections[0], offer.outer_step, error)
@@ -101,6 +111,9 @@ class PiecewiseHeal:
         self.deadline = runtime.monotonic() + self._transfers.timeout_s
         """For the next piece, on the monotonic clock; infinite from the arrival of one until the next request."""
         self._loaded = 0
+        self._lacks_frozen = False
+        self._frozen: Snapshot | None = None
+        """The donors' frozen parameters. Only ``finish`` loads them: until then the replica may return to its state."""
         self._fetch: _PieceFetch | None = None
         self._last: tuple[Donor, Mapping[str, Any]] | None = None
         """The primary donor and the header of the last piece."""
@@ -111,7 +124,7 @@ class PiecewiseHeal:
 
     @property
     def is_complete(self) -> bool:
-        return self._loaded == PARTS
+        return self._loaded == PARTS and not self._lacks_frozen
 
     @property
     def is_fetching(self) -> bool:
@@ -138,12 +151,15 @@ class PiecewiseHeal:
             self._connections.sync_events.on_heal_started(offer.slots, outer_step)
             self._connections.sync_events.on_transfer_started()
         piece = Piece(self._loaded, self._next_start(self._loaded + self._size))
+        if piece == _FROZEN_PIECE:
+            assert self._last is not None
+            offer = replace(offer, outer_step=0, state_hash=self._last[1][FROZEN_HASH])
         self.deadline = min(self.deadline, runtime.monotonic() + self._transfers.timeout_s)
         earlier_bytes = Counter(self._donor_bytes)
 
         def report(received: int, total: int, donors: Mapping[int, int]) -> None:
             before = earlier_bytes.total()
-            expected = before + total + total * (PARTS - piece.stop) // (piece.stop - piece.start)
+            expected = before + total + total * (PARTS - piece.stop) // max(1, piece.stop - piece.start)
             self._connections.sync_events.on_transfer_progress(
                 before + received, expected, earlier_bytes + Counter(donors)
             )
@@ -152,7 +168,7 @@ class PiecewiseHeal:
 
     def await_copy(self) -> None:
         """Wait briefly until a donor has copied the piece. After the next commit none could."""
-        if self._fetch is not None and not self._fetch.backlog:
+        if self._fetch is not None and not self._fetch.backlog and self._fetch.piece != _FROZEN_PIECE:
             self._fetch.has_begun.wait(_BEGIN_S)
 
     def poll(self, timeout_s: float) -> None:
@@ -165,19 +181,23 @@ class PiecewiseHeal:
             self._failures += 1
             return
         assert fetched is not None
+        self._donor_bytes.update(by_slot(fetched.donors))
+        self._failures, self.deadline = 0, math.inf
         piece, header = fetch.piece, fetched.snapshot.header
+        if piece == _FROZEN_PIECE:
+            self._frozen, self._lacks_frozen = fetched.snapshot, False
+            return
         self._state.load(piece, fetched.snapshot.sections[piece.section])
         if piece.start == 0:
             self._hooks.load_counters(header["extra"])
         for step, gradients in fetch.backlog:
             self._state.load_gradients(gradients)
             self._optimize(step, is_first_piece=piece.start == 0)
-        self._donor_bytes.update(by_slot(fetched.donors))
         self._loaded, self._last = piece.stop, (fetched.primary, header)
-        self._failures = 0
+        if piece.stop == PARTS:
+            self._frozen, self._lacks_frozen = None, not self._state.frozen.match(header, self._replica_group)
         fitting = self._size * PIECE_GROWTH // (1 + len(fetch.backlog))
         self._size = min(self._largest, max(fitting, min(self._size, self._first_size)))
-        self.deadline = math.inf
 
     def check_overdue(self) -> bool:
         """Return whether the deadline has passed. A piece that has arrived during a long step is in time."""
@@ -191,7 +211,7 @@ class PiecewiseHeal:
     def apply(self, step: AveragedStep) -> None:
         """Apply a commit, whose clipped mean the parameters have as their gradients."""
         self.outer_step = step.outer_step
-        if (fetch := self._fetch) is not None:
+        if (fetch := self._fetch) is not None and fetch.piece != _FROZEN_PIECE:
             start, stop = fetch.piece
             is_too_slow = (len(fetch.backlog) + 1) * (stop - start) > _BACKLOG_PIECES * self._largest
             # A single parameter cannot be split.
@@ -215,6 +235,8 @@ class PiecewiseHeal:
         assert self._last is not None
         assert self._began is not None
         primary, header = self._last
+        if self._frozen is not None:
+            self._state.frozen.load(self._frozen, self._connections.sync_events)
         self._connections.peers.notify_loaded(primary, header["outer_step"])
         self._connections.sync_events.on_heal_finished(
             primary.slot, self._donor_bytes, self.outer_step, runtime.monotonic() - self._began, header["whole_hash"]

@@ -150,7 +150,7 @@ class Checkpointer:
                 entries = copy_parameters(self._state.model_parts, TORCH_DTYPE_MAP[self._settings.export_dtype])
         except (RuntimeError, MemoryError):  # torch's allocators raise a RuntimeError
             logger.exception("the state of step %d could not be copied to the host", self._state.counters.step)
-        return entries if self._context.replica_group.all(entries is not None) else None
+        return entries if self._context.replica_group.all(entries is not None and engine.has_sound_frozen()) else None
 
     def _estimate_bytes(self, full: bool) -> int:
         dtype = None if full else TORCH_DTYPE_MAP[self._settings.export_dtype]

@@ -9,6 +9,8 @@ parameter, so that it can be read with any number of ranks and fragments.
 
 Persistent buffers count as parameters here. They are in the same sections, under their own names. Tied weights have
 both names at the top level, and the first one in the outer state. Random generators are not saved.
+
+Frozen parameters are only at the top level. Earlier releases have put them into the outer state too.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ from elastic_train.config import ConfigError, DilocoConfig, RunConfig
 from elastic_train.config.engines import OuterStateKind
 from elastic_train.data.position import POSITIONS, PositionTable
 from elastic_train.diloco.engine import OuterSync
-from elastic_train.diloco.model_tensors import persistent_buffers, synced_tensors
+from elastic_train.diloco.model_tensors import frozen_parameters, persistent_buffers, synced_tensors, trained_tensors
 from elastic_train.diloco.outer_state import FlatFragment, split
 from elastic_train.diloco.recent_syncs import RecentSyncs
 from elastic_train.diloco.replica_group import ReplicaGroup
@@ -61,8 +63,8 @@ class OuterContent:
 
     momentum: Mapping[str, torch.Tensor]
     """Empty if this engine has no outer state; zeros if the one that wrote the checkpoint had none."""
-    anchor: Mapping[str, torch.Tensor] | None
-    """None: the parameters are the anchor."""
+    anchor: Mapping[str, torch.Tensor]
+    """A parameter that is not in it is its own anchor."""
     recent: RecentSyncs
 
 
@@ -109,14 +111,16 @@ def estimated_bytes(
 ) -> int:
     """Return the size of the full state, or of the parameters in ``dtype``. All ranks must call this."""
     parameters = [parameter for _, parameter in named_parameters(state.model_parts)]
+    frozen = [parameter for part in state.model_parts for _, parameter in frozen_parameters(part)]
     count = sum(parameter.numel() for parameter in parameters)
     if dtype is not None:
-        size = count * dtype.itemsize
+        size = (count + sum(parameter.numel() for parameter in frozen)) * dtype.itemsize
     else:
         # Parameters and Adam's two moments, and the outer state in float32.
         has_outer_state = config.diloco.traits.outer_state is OuterStateKind.FLAT
         outer = 1 + _has_own_anchor(state.model_parts, config.diloco) if has_outer_state else 0
         size = 3 * sum(parameter.numel() * parameter.element_size() for parameter in parameters) + 4 * outer * count
+        size += sum(parameter.numel() * parameter.element_size() for parameter in frozen)
         # Muon has one moment only.
         muons = [optimizer for optimizer in state.optimizers if isinstance(optimizer, Muon)]
         groups = [group for muon in muons for group in muon.param_groups]
@@ -157,28 +161,22 @@ def load_checkpoint(
         OPTIMIZER: {k: v for k, v in state.optimizers.state_dict().items() if k.startswith(_MOMENTS)},
         DATALOADER: positions,
     }
-    anchor = None
     try:
-        if has_section(checkpoint.path, OUTER_MOMENTUM):
-            entries[OUTER_MOMENTUM] = momentum
-        else:
-            for tensor in momentum.values():
-                local(tensor).zero_()
-        if has_section(checkpoint.path, OUTER_ANCHOR):
-            entries[OUTER_ANCHOR] = anchor = like_parameters(state.model_parts)
+        # The writer had no outer state, or none for a parameter that was frozen then.
+        with_momentum = names_in(checkpoint.path, OUTER_MOMENTUM)
+        entries[OUTER_MOMENTUM] = {name: tensor for name, tensor in momentum.items() if name in with_momentum}
+        for name in momentum.keys() - with_momentum:
+            local(momentum[name]).zero_()
         _drop_unstored_moments(checkpoint.path, entries[OPTIMIZER], state)
         positions |= _stored_part(checkpoint.path, state.dataloader.committed)
         fill(entries, tensor_reader(checkpoint.path))
+        model.load_state_dict(entries)
+        anchor = load_anchor(checkpoint.path, state.model_parts)
     except (CheckpointException, OSError) as error:
         raise ConfigError(
             f"the checkpoint {checkpoint.path} cannot be loaded ({error_summary(error)}): resume with the model, the "
             "optimizer and the training.dataloader.virtual_shards of the run that wrote it, on hosts that all see it"
         ) from error
-    model.load_state_dict(entries)
-    if anchor is not None and not has_outer_state:
-        # The anchor is the shared model, and the data positions exclude training beyond it.
-        for name, parameter in named_parameters(state.model_parts):
-            local(parameter).copy_(local(anchor[name]))
     # Sources that the resume has added come last, and begin at their start.
     table = PositionTable.from_tensors(positions).extended(len(state.dataloader.committed))
     state.load_positions(table)
@@ -187,6 +185,21 @@ def load_checkpoint(
     info = checkpoint.info
     recent = RecentSyncs.resumed(diloco.fragments, info.outer_step, info.losses)
     return OuterContent(momentum=momentum, anchor=anchor, recent=recent)
+
+
+@torch.no_grad()
+def load_anchor(path: Location, model_parts: Sequence[nn.Module]) -> dict[str, torch.Tensor]:
+    """Set each parameter that has a stored anchor to that, and return these anchors in float32.
+
+    The anchor is the shared model. The data positions exclude training beyond it, so that data is read again.
+    """
+    stored, tensors = names_in(path, OUTER_ANCHOR), all_tensors(model_parts)
+    anchor = {name: _on_host_like(tensor) for name, tensor in tensors.items() if name in stored}
+    if anchor:
+        fill({OUTER_ANCHOR: anchor}, tensor_reader(path))
+    for name, values in anchor.items():
+        local(tensors[name]).copy_(local(values))
+    return anchor
 
 
 def _drop_unstored_moments(path: Location, moments: dict[str, Any], state: TrainingState) -> None:
@@ -215,9 +228,10 @@ def by_parameter(
 def copy_into_flat(
     model_parts: Sequence[nn.Module], fragments: int, named: Mapping[str, torch.Tensor], flat: Flat
 ) -> None:
-    """The inverse of :func:`by_parameter`: fill ``flat``."""
+    """The inverse of :func:`by_parameter`: fill the ranges of the ``named`` parameters in ``flat``."""
     for name, part in _parts(model_parts, fragments, flat):
-        part.copy_(local(named[name]).reshape(-1))
+        if name in named:
+            part.copy_(local(named[name]).reshape(-1))
 
 
 def fill_fragments(fragments: Sequence[FlatFragment], model_parts: Sequence[nn.Module], outer: OuterContent) -> None:
@@ -226,27 +240,28 @@ def fill_fragments(fragments: Sequence[FlatFragment], model_parts: Sequence[nn.M
     copy_into_flat(
         model_parts, len(fragments), outer.momentum, {name: state.momentum for name, state in states.items()}
     )
-    if outer.anchor is not None:
-        copy_into_flat(
-            model_parts, len(fragments), outer.anchor, {name: state.anchor for name, state in states.items()}
-        )
-        for fragment in fragments:
-            # Drop training beyond the anchor. The data positions exclude it, so its data is read again.
-            fragment.write_parameters()
+    # The parameters have it already, but perhaps rounded.
+    copy_into_flat(model_parts, len(fragments), outer.anchor, {name: state.anchor for name, state in states.items()})
 
 
 def like_parameters(model_parts: Sequence[nn.Module]) -> dict[str, torch.Tensor]:
-    """Return float32 host tensors of the parameters' shapes and shardings, to be filled."""
-    return {
-        name: torch.empty_like(p.detach(), dtype=torch.float32, device="cpu")
-        for name, p in named_parameters(model_parts)
-    }
+    """Return float32 host tensors of the trained parameters' shapes and shardings, to be filled."""
+    return {name: _on_host_like(parameter) for name, parameter in named_parameters(model_parts)}
+
+
+def _on_host_like(parameter: torch.Tensor) -> torch.Tensor:
+    return torch.empty_like(parameter.detach(), dtype=torch.float32, device="cpu")
+
+
+def all_tensors(model_parts: Sequence[nn.Module]) -> dict[str, torch.Tensor]:
+    """Return ``named_parameters`` and the frozen ones."""
+    return {canonical_fqn(name): tensor for part in model_parts for name, tensor in synced_tensors(part)}
 
 
 def named_parameters(model_parts: Sequence[nn.Module]) -> Iterator[tuple[str, torch.Tensor]]:
-    """Yield the parameters and persistent buffers under torchtitan's checkpoint names."""
+    """Yield the trained parameters and persistent buffers under torchtitan's checkpoint names."""
     for part in model_parts:
-        for name, parameter in synced_tensors(part):
+        for name, parameter in trained_tensors(part):
             yield canonical_fqn(name), parameter
 
 
@@ -267,7 +282,7 @@ def _spans(model_parts: Sequence[nn.Module], fragments: int) -> Iterator[_Parame
     """Yield each parameter, the number of its fragment, and its range in the fragment's flat tensors."""
     for index, module in enumerate(split(model_parts, fragments)):
         start = 0
-        for _, parameter in synced_tensors(module):
+        for _, parameter in trained_tensors(module):
             stop = start + local(parameter.detach()).numel()
             yield _ParameterSpan(parameter, str(index), slice(start, stop))
             start = stop
@@ -308,6 +323,12 @@ def _stored_part(path: Location, table: PositionTable) -> dict[str, torch.Tensor
         for name, tensor in table.tensors().items()
         if name == POSITIONS or f"{DATALOADER}.{name}" in stored
     }
+
+
+def names_in(path: Location, section: str) -> set[str]:
+    """Return the names of a section's tensors in the checkpoint in that folder."""
+    keys = tensor_reader(path).read_metadata().state_dict_metadata
+    return {key.removeprefix(f"{section}.") for key in keys if key.startswith(f"{section}.")}
 
 
 def has_section(path: Location, section: str) -> bool:

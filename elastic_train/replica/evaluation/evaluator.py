@@ -20,7 +20,7 @@ from elastic_train.data.mixing import names_of
 from elastic_train.data.shards.opening import holdout_of
 from elastic_train.diloco.engine import OuterSync, Sync
 from elastic_train.diloco.int_record import float_bits, float_of
-from elastic_train.diloco.model_tensors import synced_tensors
+from elastic_train.diloco.model_tensors import trained_tensors
 from elastic_train.replica.compilation.cache import compiles
 from elastic_train.replica.drain_request import DrainRequest
 from elastic_train.replica.evaluation.batches import EvaluationAborted, HeldOutData
@@ -211,10 +211,10 @@ class Evaluator:
 
     @contextmanager
     def _swap_in_anchor(self, engine: OuterSync) -> Iterator[None]:
-        """Set parameters and persistent buffers to the anchor for the block, then restore them."""
+        """Set trained parameters and persistent buffers to the anchor for the block, then restore them."""
         # The engine may still be reading the parameters.
         engine.before_optimizer()
-        shards = [local(tensor.detach()) for part in self._model_parts for _, tensor in synced_tensors(part)]
+        shards = [local(tensor.detach()) for part in self._model_parts for _, tensor in trained_tensors(part)]
         backups = [shard.to("cpu", copy=True) for shard in shards]
         engine.write_anchor()
         try:

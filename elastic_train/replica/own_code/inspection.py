@@ -20,7 +20,7 @@ from elastic_train.replica.own_code.functions import functions_of
 
 logger = logging.getLogger(__name__)
 
-_REPLACED = ("n_parameters", "unused_tensors_path")
+_REPLACED = ("n_parameters", "n_frozen_parameters", "unused_tensors_path")
 """These are found anew, whatever the config has."""
 
 
@@ -31,6 +31,8 @@ class Findings(NamedTuple):
     """Keys of [model], for a wrapped model: its sizes, and where its unused tensors are."""
     code: bytes
     notes: list[str]
+    is_trained: bool = False
+    """Whether the function of the user's model loads weights, or freezes some."""
 
 
 def inspected(loaded: Loaded, *, resumes: bool = False, code: bytes = b"") -> Loaded:
@@ -47,8 +49,9 @@ def inspected(loaded: Loaded, *, resumes: bool = False, code: bytes = b"") -> Lo
     is_known = not is_wrapped(config.model) or (resumes and config.model.n_parameters is not None)
     if is_known and not functions_of(config):
         return loaded
-    sizes, code, notes = _ask_process(config, resumes, code)
-    return dataclasses.replace(loaded, config=with_sizes(config, sizes), code=code, notes=(*loaded.notes, *notes))
+    sizes, code, notes, is_trained = _ask_process(config, resumes, code)
+    loaded = dataclasses.replace(loaded, config=with_sizes(config, sizes), code=code, notes=(*loaded.notes, *notes))
+    return loaded.for_trained_model() if is_trained and not resumes else loaded
 
 
 def with_sizes(config: RunConfig, sizes: dict[str, Any]) -> RunConfig:

@@ -29,7 +29,7 @@ from elastic_train.config.model.schema import MOST_POSITIONS, TRANSFORMERS, shap
 from elastic_train.config.section import is_function
 from elastic_train.data.host_cache.corpus import tokenizer_folder
 from elastic_train.data.tokenization.tokenizer import conversion_advice, export_tokenizer, other_splitting
-from elastic_train.diloco.model_tensors import synced_tensors
+from elastic_train.diloco.model_tensors import frozen_parameters, synced_tensors
 from elastic_train.helper_process import Parent
 from elastic_train.replica.own_code import archive
 from elastic_train.replica.own_code.functions import functions_of, import_function
@@ -41,6 +41,7 @@ from elastic_train.replica.wrapped.modules import empty_module, layer_list, new_
 _MOST_TRIED_PARAMETERS, _MOST_TRIED_WORK = 10**8, 5 * 10**10
 """The second is parameters times tokens: a few seconds on one core."""
 _MOST_TRIED_LOGITS = 1 << 24
+_WEIGHT_LOADERS = {"Module.load_state_dict", "PreTrainedModel.from_pretrained"}
 _ERRORS_OF_SHAPES = (RuntimeError, ValueError, AssertionError, IndexError)
 
 
@@ -53,12 +54,26 @@ def inspect(config: RunConfig, resumes: bool, folders: Sequence[str] = ()) -> Fi
     known = {name.partition(".")[0] for name in sys.modules}
     # Last, so that no file there hides a library.
     sys.path += [folder for folder in folders if folder not in sys.path]
-    sizes = _try_functions(config, sizes)
+    with _recording_calls() as calls:
+        sizes = _try_functions(config, sizes)
+    is_trained = is_function(config.model.name) and bool(sizes["n_frozen_parameters"] or calls & _WEIGHT_LOADERS)
     if is_function(config.model.name) and sizes["n_parameters"] <= _MOST_TRIED_PARAMETERS:
         most_tokens = min(_MOST_TRIED_WORK // sizes["n_parameters"], _MOST_TRIED_LOGITS // sizes["vocab_size"])
         # A power of two suits models that work in blocks.
         notes += _try_pass(config, min(config.training.seq_len, 1 << max(0, most_tokens.bit_length() - 1)))
-    return Findings(sizes, archive.pack({name.partition(".")[0] for name in [*sys.modules]} - known), notes)
+    code = archive.pack({name.partition(".")[0] for name in [*sys.modules]} - known)
+    return Findings(sizes, code, notes, is_trained)
+
+
+@contextmanager
+def _recording_calls() -> Iterator[set[str]]:
+    """Collect the names of the functions that run in the block. Weights alone do not show whether they were loaded."""
+    names, before = set[str](), sys.getprofile()
+    sys.setprofile(lambda frame, event, argument: names.add(frame.f_code.co_qualname))
+    try:
+        yield names
+    finally:
+        sys.setprofile(before)
 
 
 def _try_functions(config: RunConfig, sizes: dict[str, Any]) -> dict[str, Any]:
@@ -179,6 +194,7 @@ def _sizes(module: nn.Module, model: ModelConfig) -> dict[str, Any]:
         "vocab_size": model.vocab_size,
         "tie_embeddings": len(parameters) < len([*module.named_parameters(remove_duplicate=False)]),
         "n_parameters": sum(parameter.numel() for parameter in parameters.values()),
+        "n_frozen_parameters": sum(parameter.numel() for _, parameter in frozen_parameters(module)) or None,
     }
 
 

@@ -135,10 +135,13 @@ def _write_family(checkpoint: Checkpoint, settings: ModelConfig, dtype: torch.dt
 
 def _write_wrapped(checkpoint: Checkpoint, settings: ModelConfig, dtype: torch.dtype | None, folder: Path) -> _Written:
     reader = tensor_reader(checkpoint.path)
-    prefix = f"{OUTER_ANCHOR}.{PREFIX}" if has_section(checkpoint.path, OUTER_ANCHOR) else PREFIX
-    stored: Mapping[str, Any] = reader.read_metadata().state_dict_metadata
-    stored = {name.removeprefix(prefix): entry for name, entry in stored.items() if name.startswith(prefix)}
-    dtype = dtype or max(stored.values(), key=lambda entry: entry.size.numel()).properties.dtype
+    entries: Mapping[str, Any] = reader.read_metadata().state_dict_metadata
+    # The anchor is the shared model. Frozen parameters have none.
+    prefixes = (PREFIX, f"{OUTER_ANCHOR}.{PREFIX}")
+    keys = {key.removeprefix(prefix): key for prefix in prefixes for key in entries if key.startswith(prefix)}
+    stored = {name: entries[key] for name, key in keys.items()}
+    anchors = [entries[key] for key in keys.values() if not key.startswith(PREFIX)]
+    dtype = dtype or max(anchors or stored.values(), key=lambda entry: entry.size.numel()).properties.dtype
     module = empty_module(settings) if settings.name == TRANSFORMERS else None
     # The balance of experts is a buffer, and its steps are too small for 16 bits.
     buffers = {} if module is None else dict(module.named_buffers())
@@ -146,7 +149,7 @@ def _write_wrapped(checkpoint: Checkpoint, settings: ModelConfig, dtype: torch.d
         name: torch.empty(entry.size, dtype=torch.float32 if name in buffers else dtype)
         for name, entry in stored.items()
     }
-    fill({prefix + name: tensor for name, tensor in tensors.items()}, reader)
+    fill({keys[name]: tensor for name, tensor in tensors.items()}, reader)
     size = sum(tensor.nbytes for tensor in tensors.values())
     if module is None:
         save_file(tensors, folder / WEIGHTS, metadata={"format": "pt"})

@@ -19,11 +19,11 @@ from elastic_train.config import ConfigError
 from elastic_train.config.model.hf_config import IncompatibleWeights
 from elastic_train.replica.checkpoint.content import (
     OUTER_ANCHOR,
+    all_tensors,
     error_summary,
     fill,
-    has_section,
-    like_parameters,
-    named_parameters,
+    load_anchor,
+    names_in,
 )
 from elastic_train.replica.checkpoint.tensor_files import tensor_reader
 from elastic_train.replica.titan.models import shard_slices
@@ -58,15 +58,12 @@ def load_weights(model_parts: Sequence[nn.Module], folder: Location, adapter: Ba
             assert isinstance(folder, Path), "the config refuses a URL"
             translation = Translation(adapter)
             model.load_state_dict(translation.from_hf(_read_hf(folder, translation.to_hf(model.state_dict()))))
-        elif has_section(folder, OUTER_ANCHOR):
-            anchor = like_parameters(model_parts)
-            fill({OUTER_ANCHOR: anchor}, tensor_reader(folder))
-            for name, parameter in named_parameters(model_parts):
-                local(parameter.detach()).copy_(local(anchor[name]))
         else:
-            state = model.state_dict()
-            fill(state, tensor_reader(folder))
-            model.load_state_dict(state)
+            if all_tensors(model_parts).keys() - names_in(folder, OUTER_ANCHOR):
+                state = model.state_dict()
+                fill(state, tensor_reader(folder))
+                model.load_state_dict(state)
+            load_anchor(folder, model_parts)
     except (CheckpointException, OSError, IncompatibleWeights, SafetensorError) as error:
         raise ConfigError(
             f"the weights in {folder} cannot be loaded ({error_summary(error)}): checkpoint.initial_load_path must "

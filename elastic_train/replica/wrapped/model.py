@@ -1,7 +1,7 @@
 """Makes a torch module a model for torchtitan's trainer, and shards it by FSDP.
 
 Every rank builds the module without weights. Only rank 0 of a replica that starts a run ever holds all of them, on its
-host, and sends them to the others one by one. A joiner needs none.
+host, and sends them to the others one by one. A joiner needs none, unless some are frozen.
 """
 
 from __future__ import annotations
@@ -143,17 +143,18 @@ class WrappedModel(BaseModel):
         self._buffer_values.clear()
         settings, seed = self.config.settings, self.config.seed
         if seed is not None:
-            self._fill_from(lambda: new_module(settings, seed=seed))
+            self.fill_from(lambda: new_module(settings, seed=seed))
             return
         for parameter in self.parameters():
             local(parameter.detach()).fill_(math.nan)
 
     def load_pretrained(self, folder: Path) -> None:
         """Load a folder in Hugging Face's format. All ranks must call this, and rank 0 must see the folder."""
-        self._fill_from(lambda: pretrained_model(self.config.settings, folder).module)
+        self.fill_from(lambda: pretrained_model(self.config.settings, folder).module)
 
     @torch.no_grad()
-    def _fill_from(self, build: Callable[[], nn.Module]) -> None:
+    def fill_from(self, build: Callable[[], nn.Module]) -> None:
+        """Take the weights of the module that rank 0 builds. All ranks must call this."""
         with seeded_on_host(0):
             whole = dict(synced_tensors(build())) if dist.get_rank() == 0 else None
         for name, tensor in synced_tensors(self.module):

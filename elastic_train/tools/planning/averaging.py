@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 
 from elastic_train.config import RunConfig
 from elastic_train.config.derived import tokens_of_step
-from elastic_train.config.model.parameter_count import total
+from elastic_train.config.model.parameter_count import whole
 from elastic_train.config.model.schema import shape_of
 from elastic_train.observe import messages
 from elastic_train.tools.planning.memory import has_library_processes, share_of
@@ -83,7 +83,7 @@ def gradient_cost(config: RunConfig, cores: int = CORES) -> ExchangeCost:
     cost = _cost(config, cores, every=1, beside=plain.beside if config.diloco.overlap_backward else 0.0)
     staged_s = 0.0
     if config.diloco.backend == "nccl" and has_library_processes(config) and cost.host_bytes:
-        message_bytes = share_of(config).numel * (4 if config.diloco.compression == "none" else 2)
+        message_bytes = share_of(config).trained * (4 if config.diloco.compression == "none" else 2)
         staged_s = _STAGED_COPIES * message_bytes / _STAGED_BYTES_S
     return replace(cost, work_s=cost.work_s + staged_s, tail=plain.tail)
 
@@ -91,7 +91,7 @@ def gradient_cost(config: RunConfig, cores: int = CORES) -> ExchangeCost:
 def all_reduce_cost(config: RunConfig) -> ExchangeCost:
     """Return the cost of ordinary data parallel training: float32 gradients travel beside the last backward pass."""
     share, orchestrator = share_of(config), config.orchestrator
-    replica_bytes = sent_bytes("none", orchestrator.replicas) * total(shape_of(config.model))
+    replica_bytes = sent_bytes("none", orchestrator.replicas) * whole(shape_of(config.model)).trained
     return ExchangeCost(
         host_bytes=int(replica_bytes / orchestrator.hosts_per_replica),
         work_s=0.0,
@@ -103,7 +103,7 @@ def all_reduce_cost(config: RunConfig) -> ExchangeCost:
 
 
 def _cost(config: RunConfig, cores: int, *, every: int, beside: float) -> ExchangeCost:
-    numel = share_of(config).numel // config.diloco.fragments
+    numel = share_of(config).trained // config.diloco.fragments
     work_s = accelerated_sync_seconds(numel, config.diloco, replicas=config.orchestrator.replicas, cores=cores)
     return ExchangeCost(host_bytes=traffic_of(config).sync_host, work_s=work_s, every=every, beside=beside)
 

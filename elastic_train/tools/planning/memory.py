@@ -24,13 +24,12 @@ from elastic_train.config.derived import (
     PIECE_BYTES,
     PIECE_GROWTH,
     checkpoint_bytes,
-    inner_state_bytes,
     loss_chunks,
     moment_bytes,
 )
 from elastic_train.config.engines import OuterStateKind
 from elastic_train.config.model.flavors import Shape
-from elastic_train.config.model.parameter_count import ModelPart, Weight, units_of
+from elastic_train.config.model.parameter_count import ModelPart, Weight, trained, units_of
 from elastic_train.config.model.schema import shape_of
 from elastic_train.config.parallelism import expert_ranks, kept_microbatches, modules_of_ranks
 from elastic_train.tools.planning.phases import phases_of
@@ -119,13 +118,15 @@ def _share(config: RunConfig, units: dict[str, list[Weight]]) -> Share:
     gathered = {name: sum(sizes(weight).gathered for weight in unit) for name, unit in units.items()}
     layers = [size for name, size in gathered.items() if name.startswith("layers.")]
     matrices = [w for name, unit in units.items() if name.startswith("layers.") for w in unit if w.is_matrix]
+    shape, numel = shape_of(config.model), sum(sizes(weight).shard for unit in units.values() for weight in unit)
     return Share(
         layers=len(layers),
-        numel=sum(sizes(weight).shard for unit in units.values() for weight in unit),
+        numel=numel,
+        trained=trained(shape, numel),
         gathered=sum(gathered.values()),
         largest_unit=max(gathered.values(), default=0),
         largest_layer=max(layers, default=0),
-        matrices=sum(sizes(weight).shard for weight in matrices),
+        matrices=trained(shape, sum(sizes(weight).shard for weight in matrices)),
         largest_matrix=max((max(sizes(w).shard, w.shape[-2] * w.shape[-1]) for w in matrices), default=0),
     )
 
@@ -180,9 +181,9 @@ def _memory_of_phase(config: RunConfig, accelerated: bool) -> Memory:
     share = share_of(config)
     if not accelerated:
         config = replace(config, training=replace(config.training, mixed_precision_param="float32"))
-    trained, outer = tuple(_trained(config, share, accelerated)), tuple(_outer_sync(config, share, accelerated))
+    training, outer = tuple(_trained(config, share, accelerated)), tuple(_outer_sync(config, share, accelerated))
     offloads, exchanges_on_device = config.training.enable_cpu_offload, config.diloco.backend == "nccl"
-    states, work = (*trained[:3], *_mean_gradients(config, share)), trained[3:]
+    states, work = (*training[:3], *_mean_gradients(config, share)), training[3:]
     device = (
         *(() if offloads else states),
         *work,
@@ -246,7 +247,7 @@ def _trained(config: RunConfig, share: Share, accelerated: bool) -> Iterator[Ite
     """Yield parameters, gradients and moments, then a step's temporary memory."""
     number = DTYPE_BYTES[config.training.dtype]
     yield Item(name="parameters", size=number * share.numel)
-    yield Item(name="gradients", size=number * share.numel)
+    yield Item(name="gradients", size=number * share.trained)
     yield Item(name="optimizer state", size=moment_bytes(config, share))
     if config.optimizer.name == "Muon":
         yield Item(name="matrices that Muon orthogonalizes", size=_MUON_BYTES * share.largest_matrix)
@@ -261,12 +262,17 @@ def _mean_gradients(config: RunConfig, share: Share) -> Iterator[Item]:
     """Yield the float32 mean with its cast and a bucket of scratch. A rank keeps its own gradients for a retry."""
     if config.diloco.traits.averages_gradients:
         cast = 0 if config.training.dtype == "float32" else DTYPE_BYTES[config.training.dtype]
-        yield Item(name="mean of the gradients", size=(OUTER_BYTES + cast) * share.numel + _bucket(config, share))
+        yield Item(name="mean of the gradients", size=(OUTER_BYTES + cast) * share.trained + _bucket(config, share))
+
+
+def trained_state_bytes(config: RunConfig, share: Share) -> int:
+    """Return the bytes that a joiner fetches with averaged gradients: the trained parameters and their moments."""
+    return DTYPE_BYTES[config.training.dtype] * share.trained + moment_bytes(config, share)
 
 
 def pieces_of(config: RunConfig, share: Share) -> int:
     """Return in how many pieces a joiner fetches its state with averaged gradients. Each takes a step at least."""
-    left, size, pieces = DTYPE_BYTES[config.training.dtype] * share.numel, PIECE_BYTES // FIRST_PIECE_SHARE, 0
+    left, size, pieces = DTYPE_BYTES[config.training.dtype] * share.trained, PIECE_BYTES // FIRST_PIECE_SHARE, 0
     while left > 0:
         left, size, pieces = left - size, min(PIECE_BYTES, size * PIECE_GROWTH), pieces + 1
     return pieces
@@ -314,12 +320,12 @@ def _outer_state(config: RunConfig, share: Share, location: str) -> Iterator[Ite
     """Yield the state that persists between syncs in ``location``."""
     diloco, moments = config.diloco, moment_bytes(config, share)
     is_flat = diloco.traits.outer_state is OuterStateKind.FLAT
-    pair = 2 * OUTER_BYTES * share.numel
+    pair = 2 * OUTER_BYTES * share.trained
     if diloco.traits.outer_state is OuterStateKind.LIKE_PARAMETERS:
         if location == "host":
-            yield Item(name="parameters of the last sync", size=DTYPE_BYTES[config.training.dtype] * share.numel)
+            yield Item(name="parameters of the last sync", size=DTYPE_BYTES[config.training.dtype] * share.trained)
         else:
-            yield Item(name="outer momentum", size=DTYPE_BYTES[config.training.dtype] * share.numel)
+            yield Item(name="outer momentum", size=DTYPE_BYTES[config.training.dtype] * share.trained)
     if is_flat and location == diloco.anchor_device:
         yield Item(name="parameters of the last sync, and outer momentum", size=pair)
         yield Item(name="the same for the next sync", size=pair)
@@ -332,18 +338,18 @@ def _outer_sync(config: RunConfig, share: Share, accelerated: bool) -> Iterator[
     """Yield the exchange's buffers, which live on the process group's device."""
     diloco, replicas = config.diloco, config.orchestrator.replicas
     if not diloco.traits.syncs_in_buckets:
-        yield Item(name="averaged update", size=OUTER_BYTES * share.numel // diloco.fragments)
+        yield Item(name="averaged update", size=OUTER_BYTES * share.trained // diloco.fragments)
         return
     yield Item(name="buffers of the all-reduce", size=_WIRE_BUCKETS * _bucket(config, share))
     if diloco.overlap_steps:
-        yield Item(name="update that is being averaged", size=OUTER_BYTES * share.numel // diloco.fragments)
+        yield Item(name="update that is being averaged", size=OUTER_BYTES * share.trained // diloco.fragments)
     if diloco.compression != "none" and replicas > 1 and not diloco.traits.averages_gradients:
         bucket = _bucket(config, share)
         pieces = [bucket, -(-bucket // replicas)] if replicas > 2 else [bucket]
         if accelerated and diloco.backend != "nccl":
             # torch rounds each page-locked allocation up to a power of two.
             pieces = [1 << (size - 1).bit_length() for size in pieces]
-        yield Item(name="error feedback", size=2 * OUTER_BYTES * share.numel * sum(pieces) // bucket)
+        yield Item(name="error feedback", size=2 * OUTER_BYTES * share.trained * sum(pieces) // bucket)
 
 
 def _sync_on_device(config: RunConfig, share: Share) -> Iterator[Item]:
@@ -352,7 +358,7 @@ def _sync_on_device(config: RunConfig, share: Share) -> Iterator[Item]:
     if not diloco.traits.syncs_in_buckets:
         # With NCCL the pseudo-gradient is averaged in place, and counted as that.
         copies = 1 if diloco.backend == "nccl" else 2
-        size = copies * DTYPE_BYTES[config.training.dtype] * share.numel // diloco.fragments
+        size = copies * DTYPE_BYTES[config.training.dtype] * share.trained // diloco.fragments
         yield Item(name="temporaries of a sync", size=size)
         return
     buckets = _WORKING_BUCKETS
@@ -365,7 +371,7 @@ def _sync_on_device(config: RunConfig, share: Share) -> Iterator[Item]:
 
 
 def _bucket(config: RunConfig, share: Share) -> int:
-    return min(config.diloco.bucket_mb << 20, OUTER_BYTES * share.numel)
+    return min(config.diloco.bucket_mb << 20, OUTER_BYTES * share.trained)
 
 
 def has_library_processes(config: RunConfig) -> bool:
@@ -396,9 +402,9 @@ def ranks_on_host(config: RunConfig) -> int:
 def _spare(config: RunConfig, share: Share) -> int:
     """Return the extra bytes for a slow peer. An anchor on the accelerator needs none: it is published as a copy."""
     if config.diloco.traits.averages_gradients:
-        return _HELD_PIECES * min(3 * PIECE_BYTES, inner_state_bytes(config, share))
+        return _HELD_PIECES * min(3 * PIECE_BYTES, trained_state_bytes(config, share))
     keeps = config.diloco.traits.outer_state is OuterStateKind.FLAT and config.peer_ckpt.snapshots > 1
-    return 2 * OUTER_BYTES * share.numel if keeps and config.diloco.anchor_device == "host" else 0
+    return 2 * OUTER_BYTES * share.trained if keeps and config.diloco.anchor_device == "host" else 0
 
 
 def needed_on_host(config: RunConfig, *, accelerated: bool) -> int:

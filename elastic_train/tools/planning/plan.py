@@ -82,6 +82,7 @@ def plan_lines(config: RunConfig, requests: Sequence[Request], *, on_cpu: bool =
 def _model(config: RunConfig) -> str:
     shape = shape_of(config.model)
     used = f", {active(shape):,} for each token" if active(shape) < total(shape) else ""
+    used += f", of which {total(shape) - shape.frozen:,} are trained" if shape.frozen else ""
     return f"{model_title(config.model)}, {total(shape):,} parameters{used}; nothing was started"
 
 
@@ -193,7 +194,7 @@ def _uploads(config: RunConfig) -> Iterator[str]:
 
 def _cpu_work_s(config: RunConfig, cores: int) -> float:
     diloco, replicas = config.diloco, config.orchestrator.replicas
-    numel = share_of(config).numel // diloco.fragments
+    numel = share_of(config).trained // diloco.fragments
     rates = MEASURED_GRADIENTS if diloco.traits.averages_gradients else MEASURED
     return sync_seconds(numel, replicas=replicas, compression=diloco.compression, cores=cores, rates=rates)
 

@@ -9,10 +9,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from elastic_train.config import DilocoConfig, RunConfig
-from elastic_train.config.derived import OUTER_BYTES, gloo_connections, inner_state_bytes, moment_bytes, tokens_of_step
+from elastic_train.config.derived import OUTER_BYTES, gloo_connections, moment_bytes, tokens_of_step
 from elastic_train.config.model.parameter_count import flops_per_token
 from elastic_train.config.model.schema import shape_of
-from elastic_train.tools.planning.memory import share_of
+from elastic_train.tools.planning.memory import share_of, trained_state_bytes
 from elastic_train.tools.planning.phases import phases_of
 
 _ENCODED_BYTES = {"none": 4.0, "bf16": 2.0, "int8": 1 + 4 / 128, "int4": 1 / 2 + 4 / 128}
@@ -52,10 +52,10 @@ def traffic_of(config: RunConfig) -> Traffic:
     config = phases_of(config)[-1]
     share, procs = share_of(config), config.orchestrator.procs_per_replica
     diloco = config.diloco
-    sync = int(sent_bytes(diloco.compression, config.orchestrator.replicas) * share.numel / diloco.fragments)
+    sync = int(sent_bytes(diloco.compression, config.orchestrator.replicas) * share.trained / diloco.fragments)
     # With DiLoCo a joiner gets anchor and outer momentum in place of the parameters.
-    snapshot = 2 * OUTER_BYTES * share.numel + moment_bytes(config, share)
-    state = inner_state_bytes(config, share) if diloco.traits.averages_gradients else snapshot
+    snapshot = 2 * OUTER_BYTES * share.trained + moment_bytes(config, share)
+    state = trained_state_bytes(config, share) if diloco.traits.averages_gradients else snapshot
     hosts = config.orchestrator.hosts_per_replica
     return Traffic(
         sync_rank=sync,

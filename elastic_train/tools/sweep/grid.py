@@ -18,7 +18,6 @@ from elastic_train.config import (
     EnvironmentProblem,
     FaultsConfig,
     Loaded,
-    ModelConfig,
     RunConfig,
     ValidationConfig,
     load_config,
@@ -136,7 +135,7 @@ def make_grid(path: Path, flags: Mapping[str, str], environ: Mapping[str, str]) 
     points: list[Point] = []
     problems: dict[str, None] = {}
     notes: dict[str, None] = {}
-    sized_models: dict[Hashable, ModelConfig] = {}
+    sized_models: dict[Hashable, Loaded] = {}
     lengths = RepeatedLengths()
     for values in product(*given.values()):
         chosen = {**flags, **dict(zip(given, values, strict=True))}
@@ -222,15 +221,16 @@ def _load(path: Path, chosen: Mapping[str, str], environ: Mapping[str, str], fin
     return replace(evaluated, notes=(*evaluated.notes, f"{note}; --{_EVALUATE} false compares their training loss"))
 
 
-def _with_sizes(loaded: Loaded, sized_models: dict[Hashable, ModelConfig]) -> Loaded:
+def _with_sizes(loaded: Loaded, sized_models: dict[Hashable, Loaded]) -> Loaded:
     """Add a wrapped model's sizes, which decide how many runs fit. That takes seconds, so each model is tried once."""
     config = loaded.config
     if not is_wrapped(config.model):
         return loaded
     tried = (config.model, initial_path(config), config.checkpoint.initial_load_in_hf)
     if tried not in sized_models:
-        sized_models[tried] = inspected(loaded).config.model
-    return replace(loaded, config=with_sizes(replace(config, model=sized_models[tried]), {}))
+        sized_models[tried] = inspected(loaded)
+    loaded = replace(loaded, config=with_sizes(replace(config, model=sized_models[tried].config.model), {}))
+    return loaded.for_trained_model() if sized_models[tried].is_trained else loaded
 
 
 def _can_hold_out(config: RunConfig) -> bool:

@@ -5,6 +5,8 @@ each row, which ``Batches`` has given it. In the first half of a row that is the
 SGD with momentum: there the replicas average gradients. In the second half it is a new weight each time that they are
 trained. So a weight there is not 0 if and only if that training has entered the model, whatever DiLoCo's outer step,
 overlap and compression make of its size.
+
+A model may also have frozen weights, which an incarnation finds intact or not, by chance.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from copy import copy
 from datetime import timedelta
 from itertools import count, islice
 from typing import Any, NamedTuple
@@ -43,6 +46,8 @@ HALF = ROW // 2
 FIRST_WEIGHT = 1
 """The weight before it is the one that injected faults damage."""
 MOMENTUM = 0.5
+FROZEN = np.arange(1.0, 9.0, dtype=np.float32)
+"""The frozen weights that a run begins with."""
 _LABEL = torch.zeros(1, dtype=torch.int64)
 
 
@@ -94,11 +99,12 @@ def open_source(source: Any, tokenizer: object, **_: object) -> ShardSamples:
 
 
 class _Model(nn.Module):
-    def __init__(self, layers: int) -> None:
+    def __init__(self, layers: int, has_frozen: bool) -> None:
         super().__init__()
         self.layers = nn.ModuleDict({str(number): nn.Module() for number in range(layers)})
         for layer in self.layers.values():
             layer.row = nn.Parameter(torch.zeros(ROW))
+        self.frozen = nn.Parameter(torch.full(FROZEN.shape, np.nan), requires_grad=False) if has_frozen else None
 
 
 class _Optimizer:
@@ -174,8 +180,8 @@ class Trainer:
         self._on_pass = on_pass
         self._batches: Iterator[Batch] = iter(())
         self._fsdp = DISTRIBUTED.new_group(backend="gloo", timeout=timedelta(seconds=config.comm.train_timeout_seconds))
-        model = _Model(layers_of(config.diloco))
-        self._parameters = list(model.parameters())
+        self._model = model = _Model(layers_of(config.diloco), bool(config.model.n_frozen_parameters))
+        self._parameters = list(model.layers.parameters())
         self._optimizer = _Optimizer(self._parameters)
         # The garbage collector does not see through a tensor's hooks.
         KERNEL.on_close.append(lambda: [(p._post_accumulate_grad_hooks or {}).clear() for p in self._parameters])
@@ -196,7 +202,14 @@ class Trainer:
         )
 
     def load_initial_weights(self) -> None:
-        """Do nothing: they are 0."""
+        """The trained ones are 0."""
+        if self._model.frozen is not None:
+            self._model.frozen.data.copy_(torch.from_numpy(FROZEN))
+
+    def load_frozen_weights(self) -> None:
+        """In one of three tries a rank finds a source that has changed."""
+        if self._model.frozen is not None:
+            self._model.frozen.data.copy_(torch.from_numpy(FROZEN) + (KERNEL.chance.randrange(3) == 0))
 
     def warm_up(self) -> None:
         sleep(self._step_s() * KERNEL.chance.random())
@@ -259,12 +272,18 @@ def rows_of(engine: OuterSync) -> np.ndarray:
     return torch.cat([*engine.anchor().values()]).view(-1, ROW).numpy().copy()
 
 
+def frozen_of(model_parts: Sequence[Any]) -> np.ndarray | None:
+    """Return the live frozen weights, if there are any."""
+    return None if model_parts[0].frozen is None else model_parts[0].frozen.data.numpy()
+
+
 def copy_full_state(
     state: TrainingState, engine: OuterSync, diloco: DilocoConfig, copies: HostCopies | None
 ) -> dict[str, Any]:
     copies = copies or HostCopies()
     return {
         "rows": rows_of(engine),
+        "frozen": copy(frozen_of(state.model_parts)),
         "outer_momentum": {name: tensor.numpy().copy() for name, tensor in engine.momentum().items()},
         "moments": {name: copies.of(tensor).numpy() for name, tensor in moments(state.optimizers).items()},
         "counters": state.export_counters(),
@@ -272,20 +291,22 @@ def copy_full_state(
 
 
 def copy_parameters(model_parts: Sequence[nn.Module], dtype: object) -> dict[str, Any]:
-    return {"rows": np.stack([parameter.data.numpy() for parameter in model_parts[0].parameters()])}
+    return {"rows": np.stack([parameter.data.numpy() for parameter in model_parts[0].layers.parameters()])}
 
 
 def load_checkpoint(
     checkpoint: Checkpoint, state: TrainingState, diloco: DilocoConfig, *, averages_gradients: bool = False
 ) -> OuterContent:
     stored, info = disk.load(checkpoint.path, DISTRIBUTED.get_rank()), checkpoint.info
-    for parameter, row in zip(state.model_parts[0].parameters(), stored["rows"], strict=True):
+    for parameter, row in zip(state.model_parts[0].layers.parameters(), stored["rows"], strict=True):
         parameter.data.copy_(torch.from_numpy(row))
+    if (frozen := frozen_of(state.model_parts)) is not None:
+        frozen[:] = stored["frozen"]
     load_moments(state.optimizers, {name: torch.from_numpy(array) for name, array in stored["moments"].items()})
     state.load_counters(stored["counters"])
     momentum = {name: torch.from_numpy(array) for name, array in stored["outer_momentum"].items()}
     recent = RecentSyncs.resumed(diloco.fragments, info.outer_step, info.losses)
-    return OuterContent(momentum=momentum, anchor=None, recent=recent)
+    return OuterContent(momentum=momentum, anchor={}, recent=recent)
 
 
 def fill_fragments(fragments: Sequence[FlatFragment], model_parts: object, outer: OuterContent) -> None:

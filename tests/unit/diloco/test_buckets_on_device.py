@@ -2,6 +2,7 @@
 
 import itertools
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import torch
 from torch import nn
@@ -9,11 +10,14 @@ from torch import nn
 from elastic_train.diloco.arithmetic import probe
 from elastic_train.diloco.buckets import Averager
 from elastic_train.diloco.compress import make_codec
+from elastic_train.diloco.frozen import FROZEN, FrozenParameters, frozen_hash_of
 from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.peer_collectives import PeerGroup
 from elastic_train.diloco.reduce import ErrorFeedback, Reducer
 from elastic_train.exchange.reconfigurable_group import Group
+from elastic_train.peer_ckpt.client import Donor, PeerClient
+from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.replica.memory_files import MemoryFiles
 from elastic_train.tensors.hashes import hash_tensors
@@ -104,7 +108,20 @@ def subtract_bfloat16():
         assert torch.equal(out.cpu(), before.float() - after.float()), (held, anchored, wanted)
 
 
+def serve_frozen_parameters():
+    """A chunk may begin and end within a tensor."""
+    values = [torch.randn(size).bfloat16() for size in SIZES]
+    frozen = FrozenParameters([nn.ParameterList(each.to(DEVICE) for each in values).requires_grad_(False)])
+    with closing(PeerServer("127.0.0.1", "token", lambda attempt, dead: {}, part_bytes=5001)) as server:
+        server.constant = frozen.served
+        donor = Donor(slot=0, incarnation=0, address=server.address)
+        fetched = PeerClient("token").fetch([donor], [FROZEN], want=0, timeout_s=30)
+    assert all(map(torch.equal, fetched.snapshot.sections[FROZEN].values(), values))
+    assert frozen_hash_of(fetched.snapshot) == frozen.hash
+
+
 def check_all():
+    serve_frozen_parameters()
     subtract_bfloat16()
     compare_with_hosts()
     count_copies()

@@ -18,6 +18,7 @@ from elastic_train.diloco.buckets import working_device
 from elastic_train.diloco.connections import Connections
 from elastic_train.diloco.elastic import ElasticEngine
 from elastic_train.diloco.engine import LoopHooks, OuterSync, SyncFailed
+from elastic_train.diloco.frozen import FrozenParameters
 from elastic_train.diloco.gradients.engine import GradientEngine
 from elastic_train.diloco.gradients.model_state import ModelState
 from elastic_train.diloco.group_planner import GroupPlanner
@@ -114,7 +115,7 @@ class ElasticBuilder(EngineBuilder):
         return GradientEngine(
             connections,
             schedule=schedule,
-            state=ModelState(state.model_parts, state.optimizers),
+            state=ModelState(state.model_parts, state.optimizers, connections.frozen),
             shape=step_hooks.shape,
             hooks=step_hooks,
             layout_digest=layout_digest(map(layout_of, split(state.model_parts, schedule.fragments))),
@@ -159,6 +160,7 @@ class ElasticBuilder(EngineBuilder):
             memory=open_memory(memory_file, pin=titan_fixes.DEVICE.pins_memory, node=numa_node_of(context.device)),
             registry=self._registry,
             group_planner=self._group_planner,
+            frozen=FrozenParameters(state.model_parts),
         )
 
 

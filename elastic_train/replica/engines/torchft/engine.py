@@ -11,6 +11,7 @@ It exists for comparison, and differs from the elastic engine in these ways:
 - A joiner repeats its donor's pseudo-gradient once. All participants weigh the same, also one without labels.
 - It has no fences and no vote between replicas. A death in the reduction can leave only some survivors committed.
 - The last sync overlaps too, so the run's last ``diloco.overlap_steps`` inner steps are not in its result.
+- A joiner gets the frozen parameters with the rest: torchft's transfer cannot ask what it lacks.
 - It needs equal hardware, and does not check that.
 - It knows quorums by number alone. After a restart of the Lighthouse, syncs can fail until the number is new.
 """
@@ -31,7 +32,7 @@ from elastic_train import runtime
 from elastic_train.config import DilocoConfig
 from elastic_train.diloco.engine import COLD_START_STEP, FaultHook, NoPeerState, OuterSync, Sync, SyncFailed, SyncKind
 from elastic_train.diloco.interval import Interval, Trained
-from elastic_train.diloco.model_tensors import persistent_buffers, synced_tensors
+from elastic_train.diloco.model_tensors import frozen_parameters, persistent_buffers, trained_tensors
 from elastic_train.diloco.outer_optimizer import PLAIN_MEAN, OuterOptimizer
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.tensors.hashes import combine_hashes, hash_tensors
@@ -67,15 +68,18 @@ class _Fragments(DiLoCo):
         return None
 
 
-class _WithBuffers(nn.Module):
-    """Shows a fragment's persistent buffers as parameters, because torchft syncs only ``named_parameters``."""
+class _TrainedPart(nn.Module):
+    """Shows torchft, which syncs ``named_parameters``, a fragment's persistent buffers and no frozen parameter."""
 
     def __init__(self, fragment: nn.Module) -> None:
         super().__init__()
         self.fragment = fragment
+        # torchft cannot sync a fragment without any tensor.
+        is_empty = not trained_tensors(fragment)
+        self._filler = [("filler", torch.zeros(1, device=next(fragment.parameters()).device))] if is_empty else []
 
     def named_parameters(self, *_: Any, **__: Any) -> Iterator[tuple[str, Any]]:
-        return iter(synced_tensors(self.fragment))
+        return iter(self._filler or trained_tensors(self.fragment))
 
 
 def _outer_groups(fragment: nn.Module) -> list[dict[str, Any]]:
@@ -124,7 +128,7 @@ class TorchftEngine(OuterSync):
         ]
         self._diloco = _Fragments(
             manager,
-            [_WithBuffers(fragment) for fragment in fragments],
+            [_TrainedPart(fragment) for fragment in fragments],
             inner_optimizer,
             self._outer_optimizers,
             sync_every=config.sync_every,
@@ -179,7 +183,8 @@ class TorchftEngine(OuterSync):
         return
 
     def anchor_hash(self, gather: Callable[[int], list[int]]) -> str:
-        return combine_hashes(gather(hash_tensors(self.anchor())))
+        frozen = dict(frozen_parameters(nn.ModuleList(self._modules)))
+        return combine_hashes(gather(hash_tensors(self.anchor() | {f"frozen.{name}": frozen[name] for name in frozen})))
 
     def close(self) -> None:
         self._manager.shutdown(wait=False)

@@ -8,6 +8,8 @@ import pytest
 import torch
 from torch import nn
 
+from elastic_train.diloco.engine import Diverged
+from elastic_train.diloco.frozen import FrozenParameters
 from tests.support.gradient_world import MAX_NORM, SHAPE, GradientReplica, gradient_world, make_model, sample
 from tests.support.waiting import wait_until
 
@@ -16,7 +18,7 @@ ALL = range(SHAPE.replicas)
 
 def check_against_one_process(replica: GradientReplica, slots_of_steps: Iterable[Sequence[int]]) -> None:
     """``slots_of_steps`` has for each step the slots whose data it trains on."""
-    model, optimizer = make_model()
+    model, optimizer = make_model(freezes=replica.freezes)
     model.double()
     position = [0] * SHAPE.replicas
     for slots in slots_of_steps:
@@ -35,9 +37,23 @@ def check_against_one_process(replica: GradientReplica, slots_of_steps: Iterable
         torch.testing.assert_close(replica.optimizer.state[own], moments, rtol=1e-4, atol=1e-7)
 
 
-def test_a_run_with_a_death_and_a_return_equals_one_process_without_faults() -> None:
+class WithFrozen(GradientReplica):
+    freezes = True
+
+
+class LosingFrozen(WithFrozen):
+    """A restart finds other frozen weights than the run has."""
+
+    def make_frozen(self, incarnation: int) -> FrozenParameters:
+        super().make_frozen(incarnation)
+        self.model[0].weight.data += incarnation
+        return FrozenParameters([self.model])
+
+
+@pytest.mark.parametrize("kind", [GradientReplica, WithFrozen, LosingFrozen])
+def test_a_run_with_a_death_and_a_return_equals_one_process_without_faults(kind: type[GradientReplica]) -> None:
     steps = 12
-    with gradient_world(steps) as run:
+    with gradient_world(steps, replica_class=kind) as run:
         run.each(lambda replica: replica.until_step(2))
         survivors = run.replicas[0], run.replicas[2]
         run.kill(1)
@@ -63,6 +79,22 @@ def test_a_run_with_a_death_and_a_return_equals_one_process_without_faults() -> 
             check_against_one_process(replica, [ALL] * steps)
             # A survivor keeps its gradients when an attempt fails.
             assert len(set(replica.trained)) == len(replica.trained)
+        ((_, _, fetched, *_),) = joiner.sync_events.of("on_heal_finished")
+        # Each trained parameter comes with two moments and its count of steps.
+        trained = sum(3 * each.nbytes + 4 for each in joiner.model.parameters() if each.requires_grad)
+        assert sum(fetched.values()) == trained + joiner.model[0].weight.nbytes * (kind is LosingFrozen)
+
+
+def test_a_lone_replica_whose_frozen_weights_have_changed_fails_at_its_next_check() -> None:
+    with gradient_world(12, replica_class=WithFrozen) as run:
+        run.each(lambda replica: replica.until_step(2))
+        run.kill(0)
+        run.kill(1)
+        (survivor := run.replicas[2]).until_step(3)
+        survivor.model[0].weight.data[0, 0] *= 0.5
+
+        with pytest.raises(Diverged, match="frozen parameters have changed"):
+            survivor.until_step(6)
 
 
 @pytest.mark.parametrize("is_suspect", [False, True])

@@ -66,3 +66,12 @@ def test_without_memory_for_a_copy_the_replica_trains_on(rank, monkeypatch):
 
     assert (len(rank.notes), rank.saved, len(ended_loans)) == (1, [], 1)
     assert "no checkpoint of step 7: a rank could not copy its state" in rank.notes[0]
+
+
+def test_frozen_parameters_that_have_changed_are_not_saved(rank):
+    rank.engine.has_sound_frozen = lambda: False
+
+    with pytest.raises(NotWritten):
+        rank.checkpointer.save(rank.engine, full=True, wait=True)
+
+    assert not rank.saved

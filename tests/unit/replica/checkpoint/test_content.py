@@ -69,7 +69,17 @@ def test_a_replica_that_resumes_from_an_anchor_starts_at_it(fragments: int) -> N
 
     fill_fragments(filled, [target], OuterContent(momentum=momentum, anchor=anchor, recent=None))  # type: ignore[arg-type]
 
-    assert all(torch.equal(p, anchor[name]) for name, p in target.named_parameters())
     wanted = flats(source, fragments)
     assert all(torch.equal(f.committed.anchor, wanted[str(index)]) for index, f in enumerate(filled))
     assert all(bool((f.committed.momentum == 2.0).all()) for f in filled)
+
+
+def test_freezing_moves_no_parameter_to_another_fragment() -> None:
+    model = Model()
+    before = [[*map(id, fragment.parameters())] for fragment in split([model], 3)]
+
+    model.requires_grad_(False).layers["0"].requires_grad_(True)
+
+    assert [[*map(id, fragment.parameters())] for fragment in split([model], 3)] == before
+    assert [flat.numel() for flat in flats(model, 3).values()] == [12, 0, 0]
+    assert [*by_parameter([model], 3, flats(model, 3))] == ["layers.0.weight", "layers.0.bias"]

@@ -24,14 +24,16 @@ from torchtitan.components.checkpoint import CheckpointManager
 
 from elastic_train.config import ConfigError, OptimizerConfig
 from elastic_train.data.position import PositionTable, ShardPosition
+from elastic_train.diloco.outer_state import flatten
 from elastic_train.replica.checkpoint import completion, storage, tensor_files
 from elastic_train.replica.checkpoint import writer as writing
-from elastic_train.replica.checkpoint.content import copy_parameters
+from elastic_train.replica.checkpoint.content import copy_parameters, fill_fragments
 from elastic_train.replica.checkpoint.storage import NotWritten, check, writes_under_way
 from elastic_train.replica.checkpoint.unfinished import staging_folder
 from elastic_train.replica.checkpoint.write_progress import ReplicaWrite
 from elastic_train.replica.titan.lr_schedule import lr_step
 from elastic_train.replica.titan.optimizers import InnerOptimizers
+from elastic_train.replica.weights.loading import load_weights
 from tests.support.checkpointed_replicas import END_S, NUMEL, SHARDS, RecordedWriter, make_replica
 from tests.support.checkpoints import newest_valid
 from tests.support.files import names_in
@@ -68,7 +70,7 @@ def test_training_from_a_checkpoint_equals_uninterrupted_training(tmp_path: Path
 
     assert after.counters.step == lr_step(after.lr_schedulers) == 3
     assert after.dataloader.committed == after.dataloader.restored == before.dataloader.committed
-    assert outer.anchor is None
+    assert not outer.anchor
     flat = torch.cat([outer.momentum[name].reshape(-1) for name in ("weight", "bias")])
     assert torch.equal(flat, before.engine.flats[1])
     assert same(before, after)
@@ -87,9 +89,48 @@ def test_anchor_is_stored_if_it_differs_from_the_parameters(settings: dict[str, 
 
     outer = after.load(RecordedWriter(tmp_path).write(before))
 
-    assert outer.anchor is not None
     flat = torch.cat([outer.anchor[name].reshape(-1) for name in ("weight", "bias")])
     assert torch.equal(flat, before.engine.flats[0])
+    linear = after.model_parts[0]
+    assert torch.equal(linear.weight, outer.anchor["weight"].to(linear.weight.dtype))
+
+
+def with_frozen_weight(seed: int) -> Any:
+    replica = make_replica(seed, overlap_steps=1)
+    replica.model_parts[0].weight.requires_grad_(False)
+    replica.engine.flats = (torch.randn(2), torch.randn(2))
+    return replica
+
+
+def test_a_frozen_parameter_is_stored_once_and_may_be_trained_after_a_resume(tmp_path: Path) -> None:
+    before, after, begun = with_frozen_weight(0), make_replica(1, overlap_steps=1), make_replica(2).model_parts
+    before.train(1)
+    state, checkpoint = before.copy(), RecordedWriter(tmp_path).write(before)
+
+    outer = after.load(checkpoint)
+    load_weights(begun, checkpoint.path, None)
+
+    assert [*state["outer_anchor"]] == [*state["outer_momentum"]] == ["bias"]
+    assert before.estimate_bytes() == state["weight"].nbytes + 5 * state["bias"].nbytes
+    for (linear,) in (after.model_parts, begun):
+        assert torch.equal(linear.weight, before.model_parts[0].weight)
+        assert torch.equal(linear.bias, before.engine.flats[0])
+    assert torch.equal(outer.momentum["bias"], before.engine.flats[1])
+    assert not outer.momentum["weight"].any()
+
+
+def test_a_checkpoint_with_an_outer_state_for_frozen_parameters_resumes(tmp_path: Path) -> None:
+    before, after = make_replica(0, overlap_steps=1), with_frozen_weight(1)
+    before.train(1)
+    anchor, momentum = before.engine.flats
+
+    outer = after.load(RecordedWriter(tmp_path).write(before))
+    (fragment,) = flatten(after.model_parts, device=torch.device("cpu"), pin_memory=False)
+    fill_fragments([fragment], after.model_parts, outer)
+
+    assert torch.equal(after.model_parts[0].weight.view(-1), anchor[:6])
+    assert torch.equal(fragment.committed.anchor, anchor[6:])
+    assert torch.equal(fragment.committed.momentum, momentum[6:])
 
 
 def test_torchtitan_loads_the_checkpoint(tmp_path: Path) -> None:

@@ -10,11 +10,15 @@ from pathlib import Path
 import pytest
 
 from elastic_train.config import ConfigError, Loaded, load_config, to_toml
-from elastic_train.replica.own_code import archive
+from elastic_train.observe import headline
+from elastic_train.replica.own_code import archive, inspection
 from elastic_train.replica.own_code.inspection import with_sizes
 from elastic_train.replica.own_code.inspection_process import inspect
 from elastic_train.run_state.learning import Subject
 from elastic_train.run_state.lineage import config_in
+from elastic_train.run_state.state import RunState
+from elastic_train.tools.planning.memory import memory_of
+from elastic_train.tools.planning.traffic import traffic_of
 
 MINE = """
 import torch
@@ -74,6 +78,16 @@ def noisy(groups, lr):
     optimizer = torch.optim.SGD(groups, lr=lr)
     optimizer.register_step_post_hook(lambda *_: torch.rand(1))
     return optimizer
+
+def frozen(vocab_size):
+    model = tied(vocab_size)
+    model[0].requires_grad_(False)
+    return model
+
+def loading(vocab_size):
+    model = tied(vocab_size)
+    model[1].load_state_dict(model[1].state_dict())
+    return model
 
 def summed(logits, labels): return cross_entropy(logits.flatten(0, 1), labels.flatten(), reduction="sum")
 def mean(logits, labels): return cross_entropy(logits.flatten(0, 1), labels.flatten())
@@ -224,3 +238,44 @@ def test_a_file_that_would_not_reach_the_ranks_is_missed_before_the_start(call):
     assert code == 2
     assert "the ranks get only the .py files" in error
     assert "sizes.json" in error
+
+
+@pytest.mark.parametrize(
+    ("function", "flags", "resumes", "is_plain"),
+    [
+        ("tied", {}, False, False),
+        ("frozen", {}, False, True),
+        ("loading", {}, False, True),
+        ("frozen", {}, True, False),
+        ("frozen", {"diloco__outer_lr": "0.5"}, False, False),
+        ("frozen", {"diloco__outer_warmup": "3"}, False, False),
+    ],
+)
+def test_a_function_that_loads_or_freezes_weights_gets_plain_averaging(function, flags, resumes, is_plain, monkeypatch):
+    monkeypatch.setattr(inspection, "_ask_process", lambda config, *_: inspect(config, resumes, [str(Path.cwd())]))
+    before = load(model__name=f"mine:{function}", **flags)
+
+    after = inspection.inspected(before, resumes=resumes)
+
+    diloco = after.config.diloco
+    assert ("continuing a model" in after.outer_note) == is_plain
+    assert (diloco.outer_lr, diloco.outer_momentum, diloco.outer_warmup) == (1, 0, 0) or not is_plain
+    assert (diloco == before.config.diloco) != is_plain
+
+
+def test_the_headline_does_not_call_a_functions_weights_random():
+    run_state = RunState()
+    run_state.learning.subject = Subject.of_config(inspected_here(model__name="mine:loading")[0])
+
+    assert "from the weights that its function gives it" in headline.subject(run_state)
+
+
+@pytest.mark.parametrize(("averaging", "copies"), [("updates", 4), ("gradients", 3)])
+def test_the_estimates_count_frozen_parameters_only_as_parameters(averaging, copies):
+    config, _ = inspected_here(model__name="mine:frozen", orchestrator__replicas="2", diloco__averaging=averaging)
+    traffic, trained = traffic_of(config), 4 * 2 * (8 * 8 + 8)
+    sizes = {item.name: item.size for item in memory_of(config).device}
+
+    assert config.model.n_frozen_parameters == 2048 * 8
+    assert (traffic.sync_replica, traffic.state_replica) == pytest.approx((trained, copies * trained), rel=0.02)
+    assert (sizes["parameters"], sizes["gradients"]) == pytest.approx((4 * 2048 * 8 + trained, trained), rel=0.02)

@@ -18,15 +18,18 @@ from tokenizers import Tokenizer
 from elastic_train.config import ConfigError, RunConfig, load_config
 from elastic_train.data.host_cache.corpus import ensure_corpus
 from elastic_train.data.tokenization.tokenizer import copy_tokenizer
+from elastic_train.diloco.frozen import FrozenParameters
 from elastic_train.replica.own_code.inspection import with_sizes
 from elastic_train.replica.own_code.inspection_process import inspect
 from elastic_train.replica.titan.loss import SummedLoss
 from elastic_train.replica.weights.export import export
+from elastic_train.replica.weights.frozen import rebuild_frozen
 from elastic_train.replica.weights.initial import find_initial_weights
 from elastic_train.tools.doctor.device_check.trial_configs import model_config
 from scripts.check_architectures import compare, one_rank, sharded_model, write_run, write_small_model
 from tests.support.own_model import EXAMPLE
 from tests.support.published_models import SIZES, load_from, publish
+from tests.support.ranks import make_incarnation, make_rank_context
 
 MISTRAL = {"model_type": "mistral", **SIZES}
 TOKENS = torch.randint(2048, (2, 20), generator=torch.Generator().manual_seed(0))
@@ -297,3 +300,22 @@ def test_a_folder_without_a_config_is_refused(tmp_path: Path):
     copy_tokenizer(ensure_corpus().tokenizer, tmp_path)
     with pytest.raises(ConfigError, match=r"needs a config\.json"):
         config_for(tmp_path)
+
+
+@pytest.mark.parametrize("source", ["seed", "folder", "gone"])
+def test_a_joiner_rebuilds_frozen_weights_as_the_run_began(source: str, tmp_path: Path):
+    publish(tmp_path / "in", MISTRAL)
+    config = config_for(tmp_path / "in")
+    first, joiner = loaded(tmp_path / "in"), sharded_model(config, tmp_path)
+    checkpoint = replace(config.checkpoint, initial_load_path=None if source == "seed" else str(tmp_path / "in"))
+    if source == "seed":
+        first = sharded_model(config, tmp_path)
+    elif source == "gone":
+        (tmp_path / "in" / "model.safetensors").unlink()
+    for model in (first, joiner):
+        model.module.lm_head.requires_grad_(False)
+    joiner.module.lm_head.weight.detach().fill_(torch.nan)
+
+    rebuild_frozen(joiner, make_rank_context(make_incarnation(config=replace(config, checkpoint=checkpoint))))
+
+    assert (FrozenParameters([joiner]).hash == FrozenParameters([first]).hash) == (source != "gone")

@@ -71,7 +71,7 @@ def test_training_from_a_checkpoint_equals_uninterrupted_training(stage, tmp_pat
     outer = content.load_checkpoint(recorded.saved[0], loaded, DilocoConfig())
     step(loaded, 3)
 
-    assert outer.anchor is None
+    assert not outer.anchor
     assert torch.equal(torch.cat([part.reshape(-1) for part in outer.momentum.values()]), momentum)
     torch.testing.assert_close(parameters_of(loaded), parameters_of(saved), rtol=0, atol=0)
     torch.testing.assert_close(moments(loaded.optimizers), moments(saved.optimizers), rtol=0, atol=0)

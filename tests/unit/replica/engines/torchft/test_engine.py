@@ -306,3 +306,19 @@ def test_state_goes_from_one_engine_to_another(lighthouse_address: str) -> None:
 
         assert flat(seat.engine.anchor()) == anchor
         assert flat(seat.engine.momentum()) == momentum
+
+
+@pytest.mark.parametrize("fragments", [1, 2])
+def test_frozen_parameters_count_only_in_the_hash(lighthouse_address: str, fragments: int) -> None:
+    config = dataclasses.replace(OUTER, outer_lr=1.0, outer_momentum=0.0, outer_nesterov=False, fragments=fragments)
+    trained, frozen = parameters = make_parameters()
+    frozen.requires_grad_(False)
+    with member(lighthouse_address, modules(parameters, fragments), torch.optim.SGD([trained]), config=config) as seat:
+        seat.engine.enter()
+        trained.data += 1
+        # The second fragment has only a filler.
+        assert [seat.engine.sync().bytes for _ in range(fragments)] == [trained.nbytes, 4][:fragments]
+        assert (seat.engine.outer_step, trained.tolist(), frozen.unique().tolist()) == (fragments, [2.0] * 3, [1.0])
+        before = seat.engine.anchor_hash(lambda value: [value])
+        frozen.data += 1
+        assert seat.engine.anchor_hash(lambda value: [value]) != before
