@@ -184,7 +184,7 @@ class ModelConfig:
     """Parameters of a model of transformers or of your own. The run counts them, and finds its other sizes too."""
 
     n_frozen_parameters: PositiveInt | None = None
-    """Those of them with requires_grad = False. The run counts them for its estimates of memory and traffic."""
+    """Such a model's parameters with requires_grad = False. The run counts them, to estimate memory and traffic."""
 
     load_balance_coeff: NonNegative | None = None
     """Step of the bias that steers tokens to the less used experts; 0: leave the bias alone. Unset: 0 from weights in
