@@ -83,7 +83,7 @@ class FrozenParameters:
         load_tensors(self._shards.items(), fetched.sections[FROZEN])
         self.hash = self.rehash()
         sync_events.note(
-            "this replica's frozen parameters were not those of the others, so it has fetched theirs: the initial "
+            "a replica has fetched the frozen parameters from another, because its own differed: the initial "
             "weights have changed or gone, the model's function gives other weights each time, or memory is faulty"
         )
 

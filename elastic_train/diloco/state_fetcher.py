@@ -120,7 +120,7 @@ class StateFetcher:
             self._peers.fetch,
             offer,
             sections,
-            [OUTER, FROZEN],
+            [FROZEN if FROZEN in sections else OUTER],
             alive=check_wanted,
             on_progress=self._sync_events.on_transfer_progress,
             into=into,

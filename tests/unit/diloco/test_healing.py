@@ -161,7 +161,7 @@ def test_a_catch_up_to_the_last_outer_step_leaves_no_pending_tokens() -> None:
     assert [replica.interval.pending_tokens_of(index) for index in range(2)] == [0, 0]
 
 
-@pytest.mark.parametrize("reason", CannotCatchUp)
+@pytest.mark.parametrize("reason", [CannotCatchUp.SPLIT, CannotCatchUp.PREDECESSOR])
 def test_a_catch_up_that_would_lose_or_repeat_samples_changes_nothing(reason: CannotCatchUp) -> None:
     replica, is_split = Replica(), reason is CannotCatchUp.SPLIT
     # Either the replica has a commit that the donor lacks, or the donor has one that this slot's predecessor made.

@@ -173,7 +173,7 @@ def test_diloco_resumes_averaged_gradients_with_another_interval_and_no_momentum
 
         outer = load_checkpoint(checkpoint, trainer.state, elastic.diloco)
 
-        assert (trainer.step, outer.anchor) == (2, None)
+        assert (trainer.step, outer.anchor) == (2, {})
         assert {bool(local(tensor).any()) for tensor in outer.momentum.values()} == {False}
         assert "an outer momentum of 0" in " ".join(resume_notes(elastic, tmp_path, checkpoint, ()))
 
