@@ -31,6 +31,7 @@ CAUGHT_BY = {
     "joiner_skips_missed_steps": ("each_sample_once", 53),
     "joiner_lacks_the_moments": ("as_without_faults", 7),
     "lighthouse_wait_ignores_drains": ("waits_end", 327),
+    "heal_trusts_its_frozen_weights": ("one_model", 96),
     "overlap_is_thrown_away": ("each_sample_once", 4),
     "heal_keeps_the_read_position": ("each_sample_once", 2),
     "left_out_data_counts": ("each_sample_once", 15),
