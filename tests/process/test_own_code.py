@@ -55,6 +55,7 @@ def test_a_model_that_is_no_transformer_trains_through_a_kill(
         str(config), *THROUGH_A_KILL, "--validation.dataset", str(tmp_path / "held_out.jsonl"),
         "--validation.holdout", "0", "--validation.enable", "true", "--scheduler.kind", "process",
         "--model.name", "recurrent:partly_frozen", "--diloco.fragments", "2", "--diloco.sync_every", "4",
+        "--debug.seed", "5",
     )  # fmt: skip
     run.wait_for_event("run_started", 120)
     # No rank needs this file, and nothing that reads the run may import it.
@@ -71,11 +72,12 @@ def test_a_model_that_is_no_transformer_trains_through_a_kill(
     load_model(model := example.Recurrent(2048), mine / "model" / "model.safetensors")
     loss = torch.nn.functional.cross_entropy(model(tokens[:, :-1]).flatten(0, 1), tokens[:, 1:].flatten())
     assert loss.item() == pytest.approx(last, abs=1e-4)
-    torch.manual_seed(0)
+    torch.manual_seed(5)
     assert torch.equal(model.embedding.weight, example.Recurrent(2048).embedding.weight)
     trained = sum(parameter.nbytes for parameter in model.parameters()) - model.embedding.weight.nbytes
     sent = [event["bytes"] for event in events if event["event"] == "sync_committed" and event["replica"] == 0]
-    assert sum(sent[:2]) == pytest.approx(trained, rel=0.01)
+    # The data positions travel too.
+    assert trained < sum(sent[:2]) < 1.05 * trained
     # The restarted replica has built the embedding by itself.
     assert not any("frozen" in event["text"] for event in events if event["event"] == "note")
 

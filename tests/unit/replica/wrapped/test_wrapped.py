@@ -19,6 +19,7 @@ from elastic_train.config import ConfigError, RunConfig, load_config
 from elastic_train.data.host_cache.corpus import ensure_corpus
 from elastic_train.data.tokenization.tokenizer import copy_tokenizer
 from elastic_train.diloco.frozen import FrozenParameters
+from elastic_train.replica.checkpoint.content import named_parameters
 from elastic_train.replica.own_code.inspection import with_sizes
 from elastic_train.replica.own_code.inspection_process import inspect
 from elastic_train.replica.titan.loss import SummedLoss
@@ -113,7 +114,10 @@ def test_the_parts_for_images_do_not_train_and_are_exported(kind: str, tmp_path:
     write_small_model(kind, folder := tmp_path / "in")
     (folder / "preprocessor_config.json").write_text('{"size": 8}')
     model = loaded(folder)
-    write_run(tmp_path, config_for(folder), model.state_dict())
+    # The replica has trained beyond the anchor, which has no frozen parameter.
+    anchor = {name: tensor.detach() for name, tensor in named_parameters([model])}
+    state = model.state_dict() | {name: tensor + 1 for name, tensor in anchor.items()}
+    write_run(tmp_path, config_for(folder), state | {"outer_anchor": anchor})
 
     export(tmp_path, tmp_path / "out")
 
