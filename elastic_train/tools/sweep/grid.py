@@ -15,6 +15,7 @@ from pathlib import Path
 
 from elastic_train.config import (
     ConfigError,
+    DilocoConfig,
     EnvironmentProblem,
     FaultsConfig,
     Loaded,
@@ -66,18 +67,24 @@ class Point:
     """The keys that a run chooses by itself."""
     has_chosen_alpha: bool = False
     """Whether its ``diloco.merge_alpha`` is one that it was given for its overlap."""
+    untrained_diloco: DilocoConfig | None = None
+    """Its section for random weights, if it was given another because the model's function brings trained ones."""
 
     def as_in_earlier_release(self) -> Point:
-        """Return the run as 0.3 made it. It chose no ``merge_alpha``, and added no evaluation on small data."""
+        """Return the run as 0.3 made it. It chose no ``merge_alpha``, and added no evaluation on small data.
+
+        It also took the weights of every function for random ones.
+        """
+        config = replace(self.config, diloco=self.untrained_diloco or self.config.diloco)
         config, to_use = (
             replace(one, diloco=replace(one.diloco, merge_alpha=0.0)) if self.has_chosen_alpha else one
-            for one in (self.config, self.to_use)
+            for one in (config, self.to_use)
         )
         holdout = ValidationConfig(enable=True, holdout=to_use.validation.holdout or _SHARE)
         is_added = config.validation != to_use.validation
         if is_added and names_held_out_data(config) and not _can_hold_out(replace(config, validation=holdout)):
             config = replace(config, validation=to_use.validation)
-        return replace(self, config=config, to_use=to_use, has_chosen_alpha=False)
+        return replace(self, config=config, to_use=to_use, has_chosen_alpha=False, untrained_diloco=None)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -97,7 +104,7 @@ class Grid:
             f"{point.name} {key} = {value_text(value)}"
             for point in self.points
             for key, value in changed(point.config).items()
-            if not key.startswith("job.")
+            if not key.startswith("job.") and key != "model.n_frozen_parameters"
         ]
         return hashlib.sha256("\n".join(texts).encode()).hexdigest()[:16]
 
@@ -110,6 +117,9 @@ class Grid:
                 f"{MERGE_ALPHA} = 0.0, with which this sweep was begun: that discards what the overlapped steps learn, "
                 "and a sweep with another --out keeps half of it"
             )
+        if any(point.untrained_diloco for point in self.points):
+            notes = [note for note in notes if not note.startswith("chosen for continuing")]
+            notes.append("as this sweep began, it has outer momentum; one with another --out has plain averaging")
         if any(old.config.validation != new.config.validation for old, new in zip(points, self.points, strict=True)):
             notes = [note for note in notes if "models are compared" not in note]
             notes.append("as this sweep began, its models are compared by training loss; another --out evaluates them")
@@ -140,7 +150,8 @@ def make_grid(path: Path, flags: Mapping[str, str], environ: Mapping[str, str]) 
     for values in product(*given.values()):
         chosen = {**flags, **dict(zip(given, values, strict=True))}
         try:
-            loaded = _with_sizes(_load(path, chosen, environ, lengths.find), sized_models)
+            unsized = _load(path, chosen, environ, lengths.find)
+            loaded = _with_sizes(unsized, sized_models)
             to_use = _to_use(path, chosen, environ)
         except ConfigError as error:
             problems |= dict.fromkeys(str(error).split("\n"))
@@ -156,6 +167,7 @@ def make_grid(path: Path, flags: Mapping[str, str], environ: Mapping[str, str]) 
                 to_use=to_use,
                 left_open=loaded.left_open,
                 has_chosen_alpha=loaded.config.diloco.merge_alpha > 0 and MERGE_ALPHA not in loaded.named,
+                untrained_diloco=unsized.config.diloco if unsized.config.diloco != loaded.config.diloco else None,
             )
         )
     if problems:

@@ -1,6 +1,7 @@
 import pytest
 
 from elastic_train.config import ConfigError, FaultsConfig, load_config, to_toml
+from elastic_train.replica.own_code import inspection
 from elastic_train.tools.sweep.grid import label, make_grid, split_values
 from elastic_train.tools.sweep.recommendation import config_text
 from tests.support.own_model import EXAMPLE
@@ -227,3 +228,17 @@ def test_each_folder_of_weights_is_tried(tmp_path):
     }
     with pytest.raises(ConfigError, match=f"weights in {tmp_path}/empty"):
         make_grid(file, flags, {})
+
+
+def test_a_sweep_of_a_model_with_frozen_weights_keeps_the_outer_optimizer_that_it_began_with(tmp_path, monkeypatch):
+    (path := tmp_path / "own.toml").write_text('model.name = "mine:build"\norchestrator.replicas = 2')
+
+    def grid_with(frozen, is_trained):
+        sizes = {"n_parameters": 10**6, "dim": 8, "n_layers": 2, "n_frozen_parameters": frozen}
+        monkeypatch.setattr(inspection, "_ask_process", lambda *_: inspection.Findings(sizes, b"", [], is_trained))
+        return make_grid(path, {"optimizer.lr": "0.1,0.2"}, {})
+
+    earlier, now = grid_with(None, False), grid_with(1000, True)
+
+    assert {point.config.diloco.outer_momentum for point in now.points} == {0.0}
+    assert now.as_in_earlier_release().digest == earlier.digest != now.digest
