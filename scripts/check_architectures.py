@@ -5,6 +5,7 @@ from __future__ import annotations
 from elastic_train import titan_fixes  # isort: skip  (must come before the rest of torchtitan)
 
 import json
+import re
 import tempfile
 from collections import defaultdict
 from collections.abc import Iterator
@@ -19,7 +20,10 @@ import torch.distributed.checkpoint as dcp
 import transformers
 from torchtitan.distributed import ParallelDims
 from transformers import AutoConfig, AutoTokenizer
-from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+from transformers.models.auto.modeling_auto import (
+    MODEL_FOR_CAUSAL_LM_MAPPING_NAMES,
+    MODEL_FOR_MULTIMODAL_LM_MAPPING_NAMES,
+)
 
 from elastic_train.config import ConfigError, RunConfig, load_config, to_toml
 from elastic_train.config.model.schema import model_identity
@@ -53,6 +57,8 @@ _SMALL = {
     2176: ("vocab_size",),
 }  # fmt: skip
 _OFTEN_UNSET = {"head_dim": 8, "num_key_value_heads": 4, "num_experts_per_tok": 2}
+_MROPE = re.compile(r"(qwen.*_vl|glm4v|glm_ocr|paddleocr_vl|ernie4_5_vl).*_text")
+"""These divide a head among time, height and width."""
 _MOST_PARAMETERS = 30_000_000
 _LENGTH, _DOCUMENT = 16, 10
 
@@ -68,7 +74,7 @@ def check_architectures(types: tuple[str, ...]) -> int:
     transformers.logging.set_verbosity(transformers.logging.CRITICAL)
     results: dict[str, dict[str, str]] = defaultdict(dict)
     with one_rank():
-        for kind in types or MODEL_FOR_CAUSAL_LM_MAPPING_NAMES:
+        for kind in types or MODEL_FOR_CAUSAL_LM_MAPPING_NAMES | MODEL_FOR_MULTIMODAL_LM_MAPPING_NAMES:
             with tempfile.TemporaryDirectory() as folder:
                 outcome, reason = _outcome(kind, Path(folder))
             click.echo(f"{kind}: {outcome} {reason}", err=True)
@@ -108,6 +114,8 @@ def _shrunk(entries: dict[str, Any]) -> dict[str, Any]:
     inner = {
         name: _shrunk(value) for name, value in entries.items() if name.endswith("_config") and isinstance(value, dict)
     }
+    if isinstance(rope := entries.get("rope_parameters"), dict) and _MROPE.match(entries.get("model_type", "")):
+        sizes |= {"rope_parameters": rope | {"mrope_section": [1, 1, 2], "partial_rotary_factor": 1.0}}
     sizes |= {"is_decoder": True} if "is_decoder" in entries else {}
     sizes |= {name: size for name, size in _OFTEN_UNSET.items() if entries.get(name, 0) is None}
     return {name: value for name, value in (entries | sizes | by_layer | inner).items() if name != "per_layer_config"}
@@ -199,8 +207,8 @@ def compare(source: Path, run_dir: Path, **flags: str) -> None:
         exported, report = _load(run_dir / "out", output_loading_info=True)
         assert not any(report.values()), report
         torch.testing.assert_close(exported(tokens, use_cache=False).logits, expected)
-    # The CPU's autocast leaves out the norms that this type needs it for. A test on the simulated device has it.
-    if theirs.config.model_type != "xglm":
+    # The CPU's autocast leaves out the norms that these types need it for. A test on the simulated device has xglm.
+    if theirs.config.model_type not in ("kosmos-2.5", "xglm"):
         sharded_model(config, run_dir, in_bfloat16=True)(tokens, positions).logits.sum().backward()
 
 

@@ -11,7 +11,7 @@ from elastic_train.config import RunConfig
 from elastic_train.data.run_data import RunData
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.process_setup import rank_log_path
-from elastic_train.replica.checkpoint.storage import Checkpoint, StepFolder
+from elastic_train.replica.checkpoint.storage import ROLES_BY_PLACE, Checkpoint, StepFolder
 from elastic_train.replica.health.failure import ReplicaFailure
 
 
@@ -88,6 +88,11 @@ class Incarnation:
     """Variables that its processes are started with."""
     resources: HostResources = field(default_factory=HostResources)
     """The only field that the controller leaves open. Each host's ReplicaActor sets it for its ranks."""
+
+    @property
+    def roles_by_place(self) -> bool:
+        """Whether the run began when Muon and weight decay went by a parameter's place. Its moments fit only that."""
+        return self.resume is not None and bool(self.resume.info.origin.get(ROLES_BY_PLACE, True))
 
     @property
     def lighthouse_for_ranks(self) -> str:

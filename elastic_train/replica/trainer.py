@@ -18,7 +18,6 @@ from elastic_train import titan_fixes  # isort: skip  (must come before the rest
 import torch
 from torchtitan.components.dataloader import DataloaderExhaustedError
 from torchtitan.distributed.utils import set_pg_timeouts
-from torchtitan.trainer import Trainer
 
 from elastic_train.config.model.schema import is_wrapped, model_title
 from elastic_train.data.loader import Batch
@@ -42,6 +41,7 @@ from elastic_train.replica.rank_setup import check_vocabulary, set_environment
 from elastic_train.replica.sync_events import SyncEvents
 from elastic_train.replica.titan.comm_traces import defer_traces_folder
 from elastic_train.replica.titan.garbage import GarbageCollector
+from elastic_train.replica.titan.padding import PaddingTrainer
 from elastic_train.replica.titan.step_metrics import logging_rank
 from elastic_train.replica.titan.step_parts import StepParts
 from elastic_train.replica.titan.throw_away_step import builds_slowly, throw_away_step
@@ -58,7 +58,7 @@ from elastic_train.tensors.hashes import combine
 logger = logging.getLogger(__name__)
 
 
-class ElasticTrainer(Trainer):
+class ElasticTrainer(PaddingTrainer):
     """Builds a rank, with its ``loop``. For that it implements ``ModelTrainer``."""
 
     def __init__(
@@ -91,6 +91,7 @@ class ElasticTrainer(Trainer):
                     run_dir=incarnation.run_dir,
                     data=incarnation.data,
                     new_weights=not has_weights,
+                    roles_by_place=incarnation.roles_by_place,
                 )
             )
         )

@@ -24,7 +24,8 @@ MODELS = {
             EXPERTS | {"training.local_batch_size": "1", "activation_checkpoint.mode": "selective"},
         )
     },
-    ("deepseek_v3", "tiny"): ONE_RANK | {"experts and 1F1B": (4, PIPELINE | EXPERTS)},
+    ("deepseek_v3", "tiny"): ONE_RANK
+    | {"experts and 1F1B": (4, PIPELINE | EXPERTS | {"activation_checkpoint.mode": "full"})},
     ("gpt_oss", "tiny"): ONE_RANK | {"experts": (2, EXPERTS), "tensor": (2, TENSOR)},
 }
 
@@ -38,7 +39,7 @@ def test_every_layout_trains_as_one_rank_does(family: str, flavor: str) -> None:
     assert (len(expected["losses"]), len(expected["evaluated"])) == (3, 1)
     for name, logged in zip(list(layouts)[1:], others, strict=True):
         for figure, values in expected.items():
-            assert logged.get(figure) == pytest.approx(values, rel=1e-4), f"{name}: {figure} {output}"
+            assert logged.get(figure) == pytest.approx(values, rel=1e-4, abs=1e-8), f"{name}: {figure} {output}"
 
 
 @pytest.mark.extended

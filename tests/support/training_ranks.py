@@ -3,6 +3,8 @@
 The layouts come as JSON on the standard input, ``[[ranks, flags], ...]``. A line of JSON comes back for each: losses
 and gradient norms of the inner steps, and the loss of an evaluation between them. Ranks that begin with a joiner's
 throw-away step also give the tokens of each expert in it, and fail if an inner step compiles again.
+
+A model with experts gets padded sequences. Its ranks also give the last layer's bias, which shows what was counted.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ import multiprocessing
 import os
 import sys
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import nullcontext
 from datetime import timedelta
 from pathlib import Path
@@ -29,6 +31,7 @@ from torchtitan.trainer import Trainer
 
 from elastic_train.config import load_config
 from elastic_train.replica.compilation.compiler_fixes import adapt_compiler
+from elastic_train.replica.titan.padding import PaddingTrainer
 from elastic_train.replica.titan.step_metrics import logging_rank
 from elastic_train.replica.titan.throw_away_step import throw_away_step
 from elastic_train.replica.titan.translate import translate
@@ -70,6 +73,16 @@ def warm_up_as_a_joiner(trainer: Trainer) -> list[list[float]]:
     return loads
 
 
+def padded(batches: Iterator[Any]) -> Iterator[Any]:
+    """Turn up to half of each sequence into padding. Its tokens decide how much, so that layouts agree."""
+    for inputs, labels in batches:
+        length = labels.size(1)
+        in_padding = torch.arange(length) - (length - inputs["input"].sum(1, keepdim=True) % (length // 2))
+        tokens = inputs["input"].masked_fill(in_padding >= 0, 0)
+        positions = torch.where(in_padding >= 0, in_padding, inputs["positions"])
+        yield {"input": tokens, "positions": positions}, labels.masked_fill(in_padding >= 0, -100)
+
+
 def train(rank: int, ranks: int, flags: Mapping[str, str], store: str, results: Any) -> None:
     """One rank. The one that logs puts what it logged into ``results``."""
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(ranks))
@@ -79,7 +92,7 @@ def train(rank: int, ranks: int, flags: Mapping[str, str], store: str, results: 
     given = {"orchestrator.replicas": "1", "orchestrator.procs_per_replica": str(ranks), "debug.seed": "7"}
     validation = {"validation.enable": "true", "validation.dataset": "stdlib", "validation.steps": "1"}
     config = load_config(CONFIG, given | validation | flags, {}).config
-    trainer = Trainer(translate(config, slot=0, run_dir=Path(store).parent))
+    trainer = PaddingTrainer(translate(config, slot=0, run_dir=Path(store).parent))
     adapt_compiler(trainer.model_parts, config)
     logged: dict[str, list[Any]] = {"losses": [], "grad_norms": [], "evaluated": []}
     joins = ranks > 1 or config.compile.enable
@@ -93,7 +106,8 @@ def train(rank: int, ranks: int, flags: Mapping[str, str], store: str, results: 
     metrics: Any = trainer.metrics_processor
     metrics.log = log
     metrics.log_validation = lambda loss, step, extra_metrics=None: logged["evaluated"].append(loss)
-    batches = trainer.batch_generator(trainer.dataloader)
+    experts = [module for part in trainer.model_parts for module in part.modules() if isinstance(module, MoE)]
+    batches = trainer.batch_generator(padded(iter(trainer.dataloader)) if experts else trainer.dataloader)
     for step in range(1, STEPS + 1):
         trainer.step = step
         with torch.compiler.set_stance("fail_on_recompile") if joins else nullcontext():
@@ -104,6 +118,8 @@ def train(rank: int, ranks: int, flags: Mapping[str, str], store: str, results: 
                 for module in part.modules():
                     if isinstance(module, FSDPModule):
                         module.reshard()
+    if experts:
+        logged["bias"] = local(experts[-1].expert_bias_E).tolist()
     if rank == logging_rank(trainer.parallel_dims, trainer.config.parallelism.pipeline_parallel_schedule):
         results.put(logged)
         results.close()

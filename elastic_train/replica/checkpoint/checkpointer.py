@@ -23,6 +23,7 @@ from elastic_train.replica.checkpoint.job_record import earlier_checkpoint_folde
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
 from elastic_train.replica.checkpoint.storage import (
     CONFIG_FILE,
+    ROLES_BY_PLACE,
     WANDB_FILE,
     Checkpoint,
     NotWritten,
@@ -133,7 +134,7 @@ class Checkpointer:
             outer_step=engine.outer_step,
             state_hash=engine.anchor_hash(context.replica_group.gather_int),
             full=full,
-            origin=training_identity(context.config),
+            origin=training_identity(context.config) | {ROLES_BY_PLACE: context.incarnation.roles_by_place},
             # The data positions travel with the state, through every failure and resume.
             tokens=int(self._state.dataloader.committed.samples) * context.config.training.seq_len,
             losses=tuple(engine.recent_losses()),

@@ -18,6 +18,7 @@ from __future__ import annotations
 from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
 import warnings
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, NamedTuple
@@ -41,6 +42,7 @@ from elastic_train.diloco.snapshot_publisher import OUTER
 from elastic_train.replica.checkpoint.host_copies import HostCopies, SnapshotPosition
 from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.replica.checkpoint.tensor_files import tensor_reader
+from elastic_train.replica.own_code.optimizer_numbers import CARRIED, IN_GROUP
 from elastic_train.replica.titan.lr_schedule import set_lr_step
 from elastic_train.replica.titan.muon import Muon
 from elastic_train.replica.training_state import TrainingState
@@ -167,7 +169,7 @@ def load_checkpoint(
         entries[OUTER_MOMENTUM] = {name: tensor for name, tensor in momentum.items() if name in with_momentum}
         for name in momentum.keys() - with_momentum:
             local(momentum[name]).zero_()
-        _drop_unstored_moments(checkpoint.path, entries[OPTIMIZER], state)
+        from_groups = _fit_moments(checkpoint.path, entries[OPTIMIZER], state)
         positions |= _stored_part(checkpoint.path, state.dataloader.committed)
         fill(entries, tensor_reader(checkpoint.path))
         model.load_state_dict(entries)
@@ -177,6 +179,8 @@ def load_checkpoint(
             f"the checkpoint {checkpoint.path} cannot be loaded ({error_summary(error)}): resume with the model, the "
             "optimizer and the training.dataloader.virtual_shards of the run that wrote it, on hosts that all see it"
         ) from error
+    for key, number in from_groups.items():
+        number.fill_(entries[OPTIMIZER][key])
     # Sources that the resume has added come last, and begin at their start.
     table = PositionTable.from_tensors(positions).extended(len(state.dataloader.committed))
     state.load_positions(table)
@@ -202,17 +206,40 @@ def load_anchor(path: Location, model_parts: Sequence[nn.Module]) -> dict[str, t
     return anchor
 
 
-def _drop_unstored_moments(path: Location, moments: dict[str, Any], state: TrainingState) -> None:
-    """Leave out the parameters that have never had a gradient, as a wrapped model may have some."""
-    stored = {key.rpartition(".")[0] for key in tensor_reader(path).read_metadata().state_dict_metadata}
-    if not any(key.startswith(f"{OPTIMIZER}.{_MOMENTS}") for key in stored):
-        return
+def _fit_moments(path: Location, moments: dict[str, Any], state: TrainingState) -> dict[str, torch.Tensor]:
+    """Give the optimizers and ``moments`` the entries that the checkpoint has, where those may differ.
+
+    A parameter of a wrapped model may never have had a gradient, and has no moments then. The user's optimizer carries
+    only the numbers that it has changed so far (``own_code.optimizer_numbers``).
+
+    Returns:
+        The carried numbers that an earlier release has stored only with their groups, by the keys that it gave them.
+    """
+    metadata: Mapping[str, Any] = tensor_reader(path).read_metadata().state_dict_metadata
+    stored = {key.removeprefix(f"{OPTIMIZER}."): entry for key, entry in metadata.items()}
+    keys_of = defaultdict(list)
+    for owner, _, key in (name.rpartition(".") for name in stored if name.startswith(_MOMENTS)):
+        keys_of[owner].append(key)
+    from_groups = {}
     for optimizer in state.optimizers:
         for group in optimizer.param_groups:
             for name, parameter in zip(group["param_names"], group["params"], strict=True):
-                if f"{OPTIMIZER}.{_MOMENTS}{name}" not in stored:
-                    for key in optimizer.state.pop(parameter, ()):
-                        moments.pop(f"{_MOMENTS}{name}.{key}", None)
+                owner, own = f"{_MOMENTS}{name}", optimizer.state.pop(parameter, {})
+                carried = [key for key in keys_of.get(owner, ()) if key.startswith(CARRIED)]
+                is_untrained = bool(keys_of) and len(carried) == len(keys_of.get(owner, ()))
+                for key in [key for key in own if is_untrained or key.startswith(CARRIED)]:
+                    moments.pop(f"{owner}.{key}", None)
+                    in_group = f"param_groups.{name}.{key.removeprefix(IN_GROUP)}"
+                    if key.startswith(IN_GROUP) and not carried and in_group in stored:
+                        moments[in_group], from_groups[in_group] = None, own[key]
+                    else:
+                        del own[key]
+                for key in carried:
+                    dtype = stored[f"{owner}.{key}"].properties.dtype
+                    own[key] = moments[f"{owner}.{key}"] = torch.zeros((), dtype=dtype, device="cpu")
+                if own:
+                    optimizer.state[parameter] = own
+    return from_groups
 
 
 def by_parameter(

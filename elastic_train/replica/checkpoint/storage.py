@@ -54,6 +54,8 @@ _KEYS = (
     "training.seq_len",
     "training.dataloader.virtual_shards",
 )
+ROLES_BY_PLACE = "optimizer.roles_by_place"
+"""In a checkpoint's origin: ``Incarnation.roles_by_place``. Those of earlier releases lack it."""
 _LOSS = "training.loss"
 # The released checkpoints lack these, so ``orchestrator.resume`` compares them.
 _INTERVAL = ("diloco.sync_every", "diloco.fragments")

@@ -1,7 +1,10 @@
 """What the helper process of ``inspection`` does with a config.
 
-It builds the model without memory, and tries loss and optimizer on a few numbers. A small model of the user's own also
-gets one sequence on the CPU, which shows wrong shapes and logits that depend on later tokens. A larger one does not.
+It builds the model without memory, and tries loss and optimizer on a few numbers. A small model also gets some
+sequences on the CPU, which show wrong shapes and logits that depend on later tokens. A larger one does not.
+
+State that no checkpoint or peer has shows by its effect: a new model or optimizer gets what they do have, and must go
+on as the first one does.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ import sys
 import tempfile
 import traceback
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -34,14 +37,20 @@ from elastic_train.helper_process import Parent
 from elastic_train.replica.own_code import archive
 from elastic_train.replica.own_code.functions import functions_of, import_function
 from elastic_train.replica.own_code.inspection import Findings
+from elastic_train.replica.own_code.optimizer_numbers import carry_numbers
 from elastic_train.replica.weights.hf_folder import first_of, growth_notes, unused_tensors, with_unused_path
 from elastic_train.replica.wrapped import from_transformers
-from elastic_train.replica.wrapped.modules import empty_module, layer_list, new_module, own_logits
+from elastic_train.replica.wrapped.modules import empty_module, layer_list, logits_of, new_module, seeded_on_host
+from elastic_train.replica.wrapped.roles import refusal_of_text
+from elastic_train.tensors.shards import StateMismatch, export_optimizer, export_tensors, load_optimizer, load_tensors
 
 _MOST_TRIED_PARAMETERS, _MOST_TRIED_WORK = 10**8, 5 * 10**10
 """The second is parameters times tokens: a few seconds on one core."""
 _MOST_TRIED_LOGITS = 1 << 24
 _WEIGHT_LOADERS = {"Module.load_state_dict", "PreTrainedModel.from_pretrained"}
+_MOST_TOKENS_FOR_TRANSFORMERS = 64
+_TRIED_STEPS = 13
+"""Before and after a restart of the optimizer. A prime, so that what happens every few steps is in the middle."""
 _ERRORS_OF_SHAPES = (RuntimeError, ValueError, AssertionError, IndexError)
 
 
@@ -55,12 +64,11 @@ def inspect(config: RunConfig, resumes: bool, folders: Sequence[str] = ()) -> Fi
     # Last, so that no file there hides a library.
     sys.path += [folder for folder in folders if folder not in sys.path]
     with _recording_calls() as calls:
-        sizes = _try_functions(config, sizes)
+        sizes, more_notes = _try_functions(config, sizes, resumes)
+    notes += more_notes
     is_trained = is_function(config.model.name) and bool(sizes["n_frozen_parameters"] or calls & _WEIGHT_LOADERS)
-    if is_function(config.model.name) and sizes["n_parameters"] <= _MOST_TRIED_PARAMETERS:
-        most_tokens = min(_MOST_TRIED_WORK // sizes["n_parameters"], _MOST_TRIED_LOGITS // sizes["vocab_size"])
-        # A power of two suits models that work in blocks.
-        notes += _try_pass(config, min(config.training.seq_len, 1 << max(0, most_tokens.bit_length() - 1)))
+    if is_function(config.model.name):
+        notes += _try_passes(config, sizes, resumes)
     code = archive.pack({name.partition(".")[0] for name in [*sys.modules]} - known)
     return Findings(sizes, code, notes, is_trained)
 
@@ -76,18 +84,19 @@ def _recording_calls() -> Iterator[set[str]]:
         sys.setprofile(before)
 
 
-def _try_functions(config: RunConfig, sizes: dict[str, Any]) -> dict[str, Any]:
-    """Return the model's sizes: those that are known, or those that its function gives."""
+def _try_functions(config: RunConfig, sizes: dict[str, Any], resumes: bool) -> tuple[dict[str, Any], list[str]]:
+    """Return the model's sizes, which are known or which its function gives, and notes."""
+    notes = []
     for key, name in functions_of(config).items():
         with _blaming(config, key):
             function = import_function(key, name)
             if key == "model.name":
                 sizes = _sizes(empty_module(config.model), config.model)
             elif key == "training.loss":
-                _try_loss(function, sizes.get("vocab_size") or shape_of(config.model).vocabulary)
+                notes += _try_loss(function, config, sizes.get("vocab_size") or shape_of(config.model).vocabulary)
             else:
-                _try_optimizer(function, config)
-    return sizes
+                notes += _refuse_lost_state(config, key, _try_optimizer(function, config), resumes)
+    return sizes, notes
 
 
 @contextmanager
@@ -108,8 +117,11 @@ def _blaming(config: RunConfig, key: str) -> Iterator[None]:
 def _try_transformers(config: RunConfig, resumes: bool) -> tuple[dict[str, Any], list[str]]:
     model = config.model
     module: Any = empty_module(model)
-    from_transformers.refuse_bidirectional(module)
     text_config = module.config.get_text_config()
+    if module.input_modalities != "text" and (refusal := refusal_of_text(model)):
+        raise ConfigError(
+            f"{module.config.model_type} predicts no token from text alone ({refusal}): use a model that does"
+        )
     tokens = tokenizer_size(model.hf_assets_path) or 0
     model = replace(model, vocab_size=text_config.vocab_size)
     if tokens > text_config.vocab_size:
@@ -123,6 +135,7 @@ def _try_transformers(config: RunConfig, resumes: bool) -> tuple[dict[str, Any],
     positions = getattr(text_config, "max_position_embeddings", None)
     is_limited = isinstance(positions, int) and 0 < positions < MOST_POSITIONS
     sizes = _sizes(module, model) | ({"max_seq_len": positions} if is_limited else {})
+    notes += _try_passes(config, sizes, resumes)
     folder = Path(initial_path(config)).expanduser()
     # The start of the run refuses a folder that is missing. A plan may be made on another machine.
     if resumes or not config.checkpoint.initial_load_in_hf or not folder.is_dir():
@@ -198,39 +211,95 @@ def _sizes(module: nn.Module, model: ModelConfig) -> dict[str, Any]:
     }
 
 
-def _try_pass(config: RunConfig, length: int) -> list[str]:
-    """Give the user's model a sequence, again, and with another second half. Return a note if a CPU cannot do that."""
-    model = config.model
-    assert model.vocab_size is not None, "it follows from the tokenizer"
-    tokens = model.vocab_size - 1 - torch.arange(length)[None] % model.vocab_size
-    # Odd, so that a leak inside a block of tokens shows too.
-    half = length // 2 | 1
-    changed = torch.cat([tokens[:, :half], (tokens[:, half:] + 1) % model.vocab_size], dim=1)
+def _try_passes(config: RunConfig, sizes: dict[str, Any], resumes: bool) -> list[str]:
+    """Give a small wrapped model some sequences, and return notes. Of a larger one only its config can tell."""
+    model = replace(config.model, vocab_size=sizes["vocab_size"])
+    is_own = model.name != TRANSFORMERS
+    if sizes["n_parameters"] > _MOST_TRIED_PARAMETERS:
+        if not is_own:
+            from_transformers.refuse_bidirectional(empty_module(model))
+        return []
+    most_tokens = min(_MOST_TRIED_WORK // sizes["n_parameters"], _MOST_TRIED_LOGITS // sizes["vocab_size"])
+    # A power of two suits models that work in blocks.
+    length = min(config.training.seq_len, 1 << max(0, most_tokens.bit_length() - 1))
+    length = length if is_own else min(length, _MOST_TOKENS_FOR_TRANSFORMERS)
+    tokens = sizes["vocab_size"] - 1 - torch.arange(length)[None] % sizes["vocab_size"]
     try:
         with _blaming(config, "model.name"), torch.no_grad():
-            module = new_module(model, seed=0).eval()
-            first, again, other = (
-                own_logits(module, model, each, torch.arange(length)[None])[:, :half]
-                for each in (tokens, tokens, changed)
-            )
+            module = new_module(model, seed=0)
+            sees_later_tokens = _sees_later_tokens(module, model, tokens)
+            lost = _lost_model_state(module, model, tokens) if is_own else ""
     except ConfigError as error:
+        if not is_own:
+            from_transformers.refuse_bidirectional(empty_module(model))
         # Its kernels may need an accelerator, and its layers the whole length.
         is_for_accelerators = torch.version.cuda or torch.version.hip or asks_for_accelerators(config)
         may_be_too_short = length < config.training.seq_len and isinstance(error.__cause__, _ERRORS_OF_SHAPES)
         if may_be_too_short or (error.__cause__ is not None and is_for_accelerators):
             return [f"on a CPU and with {length} tokens, {error}"]
         raise
-    # A convolution by FFT spreads its rounding errors over all positions.
-    tolerance = 1e-4 * first.nan_to_num(0, 0, 0).abs().median().item() + 1e-5
-    if torch.equal(first, again) and not torch.allclose(first, other, rtol=1e-4, atol=tolerance):
+    if sees_later_tokens:
+        if not is_own:
+            # It names the entry to change, if it knows one.
+            from_transformers.refuse_bidirectional(module)
         raise ConfigError(
             f"the logits of {setting_text(config, 'model.name')} depend on later tokens, which they are to predict: "
-            "give it a causal mask"
+            f"{'give it a causal mask' if is_own else 'use a causal language model'}"
         )
-    return []
+    return _refuse_lost_state(config, "model.name", lost, resumes)
 
 
-def _try_loss(function: Any, vocabulary: int) -> None:
+def _sees_later_tokens(module: nn.Module, model: ModelConfig, tokens: torch.Tensor) -> bool:
+    """Give the model a sequence, again, and with another second half."""
+    positions = torch.arange(tokens.size(1))[None]
+    # Odd, so that a leak inside a block of tokens shows too.
+    half = tokens.size(1) // 2 | 1
+    changed = torch.where(positions < half, tokens, (tokens + 1) % (tokens.max() + 1))
+    first, again, other = (
+        logits_of(module.eval(), model, each, positions)[:, :half] for each in (tokens, tokens, changed)
+    )
+    # A convolution by FFT spreads its rounding errors over all positions.
+    tolerance = 1e-4 * first.nan_to_num(0, 0, 0).abs().median().item() + 1e-5
+    return torch.equal(first, again) and not torch.allclose(first, other, rtol=1e-4, atol=tolerance)
+
+
+def _lost_model_state(module: nn.Module, model: ModelConfig, tokens: torch.Tensor) -> str:
+    """Return what is wrong if a new module with the weights of one that has trained predicts otherwise than that."""
+
+    def predict(each: nn.Module, sequence: torch.Tensor) -> torch.Tensor:
+        with seeded_on_host(0):
+            return logits_of(each.train(), model, sequence, torch.arange(tokens.size(1))[None])
+
+    def restarted() -> nn.Module:
+        fresh = new_module(model, seed=0)
+        load_tensors(synced_tensors(fresh), weights)
+        return fresh
+
+    predict(module, tokens.flip(1))
+    weights = export_tensors(synced_tensors(module))
+    found = predict(restarted(), tokens)
+    # Two new modules differ if they draw random numbers that are not torch's. That is no state.
+    if _is_close(predict(module, tokens), found) or not _is_close(predict(restarted(), tokens), found):
+        return ""
+    return (
+        "changes something in training that is neither a parameter nor a persistent buffer, and predicts otherwise "
+        "without it: keep counters and statistics in persistent floating-point buffers"
+    )
+
+
+def _is_close(first: torch.Tensor, second: torch.Tensor) -> bool:
+    return torch.allclose(first, second, rtol=1e-5, atol=1e-6, equal_nan=True)
+
+
+def _refuse_lost_state(config: RunConfig, key: str, problem: str, resumes: bool) -> list[str]:
+    """Raise ConfigError if there is a problem. A run that has begun must be able to go on, and gets it as a note."""
+    text = f"a restarted replica and a resumed run would lose state, because {setting_text(config, key)} {problem}"
+    if problem and not resumes:
+        raise ConfigError(text)
+    return [text] if problem else []
+
+
+def _try_loss(function: Any, config: RunConfig, vocabulary: int) -> list[str]:
     """A mean would train too, with gradients that are thousands of times too small. So compare one row with two."""
     logits = torch.randn(1, 4, vocabulary, requires_grad=True)
     labels = torch.tensor([[1, 0, 1, -100]])
@@ -239,31 +308,70 @@ def _try_loss(function: Any, vocabulary: int) -> None:
         raise ValueError("it must return one number, as a tensor with a gradient")
     if one and torch.isclose(one, two):
         raise ValueError('it returns a mean over the tokens: return their sum, as with reduction="sum"')
+    (gradient,) = torch.autograd.grad(one, logits)
+    return [
+        f"{setting_text(config, 'training.loss')} also counts tokens with the label -100, so with conversations it "
+        "trains on padding and prompts: multiply each of its terms by labels != -100"
+    ] * bool(gradient[0, -1].any())
 
 
-def _try_optimizer(function: Any, config: RunConfig) -> None:
-    parameter = nn.Parameter(torch.ones(4, 3))
-    group = {"params": [parameter], "param_names": ["weight"], "weight_decay": config.optimizer.weight_decay}
-    optimizer = function([group], lr=config.optimizer.lr)
-    if not isinstance(optimizer, torch.optim.Optimizer):
-        raise ValueError(f"it returns {type(optimizer).__name__}, and no torch.optim.Optimizer")
-    if any(held is not parameter for each in optimizer.param_groups for held in each["params"]):
-        raise ValueError(
-            "its groups have other tensors than the parameters, which peers cannot send: keep copies as state"
-        )
-    parameter.grad = torch.ones_like(parameter)
-    generator_state = torch.get_rng_state()
-    optimizer.step()
-    if config.diloco.traits.averages_gradients and not torch.equal(generator_state, torch.get_rng_state()):
-        raise ValueError(
-            "it draws random numbers, so replicas that average gradients would drift apart: set diloco.averaging = "
-            '"updates", without diloco.gradient_steps'
-        )
-    for key, value in optimizer.state[parameter].items():
+def _try_optimizer(function: Any, config: RunConfig) -> str:
+    """Return what is wrong if a new optimizer with the state that a peer sends goes on otherwise than the peer's."""
+
+    def build(weights: torch.Tensor) -> tuple[nn.Parameter, torch.optim.Optimizer]:
+        parameter = nn.Parameter(weights.detach().clone())
+        group = {"params": [parameter], "param_names": ["weight"], "weight_decay": config.optimizer.weight_decay}
+        with seeded_on_host(0):
+            optimizer = function([group], lr=config.optimizer.lr)
+        if not isinstance(optimizer, torch.optim.Optimizer):
+            raise ValueError(f"it returns {type(optimizer).__name__}, and no torch.optim.Optimizer")
+        if any(held is not parameter for each in optimizer.param_groups for held in each["params"]):
+            raise ValueError(
+                "its groups have other tensors than the parameters, which peers cannot send: keep copies as state"
+            )
+        carry_numbers(optimizer)
+        return parameter, optimizer
+
+    def train(parameter: nn.Parameter, optimizer: torch.optim.Optimizer, steps: range) -> torch.Tensor:
+        before = parameter.detach().clone()
+        for step in steps:
+            with seeded_on_host(step):
+                parameter.grad = 1 + torch.randn_like(parameter)
+                generator_state = torch.get_rng_state()
+                optimizer.step()
+                has_drawn = not torch.equal(generator_state, torch.get_rng_state())
+            if has_drawn and config.diloco.traits.averages_gradients:
+                raise ValueError(
+                    "it draws random numbers, so replicas that average gradients would drift apart: set "
+                    'diloco.averaging = "updates", without diloco.gradient_steps'
+                )
+        return parameter.detach() - before
+
+    def restarted() -> torch.Tensor:
+        parameter, optimizer = build(weights)
+        load_optimizer(optimizer, sent)
+        return train(parameter, optimizer, range(_TRIED_STEPS, 2 * _TRIED_STEPS))
+
+    parameter, optimizer = build(torch.linspace(-0.1, 0.1, 12).view(4, 3))
+    train(parameter, optimizer, range(1))
+    for key, value in optimizer.state.get(parameter, {}).items():
         if not isinstance(value, torch.Tensor) or value.shape not in ((), parameter.shape):
             raise ValueError(
-                f'peers cannot send its state "{key}": make it a tensor with the shape of its parameter, or with none'
+                f'peers cannot send its state "{key}": make it a number, or a tensor with the shape of its parameter'
             )
+    train(parameter, optimizer, range(1, _TRIED_STEPS))
+    weights, (state,) = parameter.detach().clone(), export_optimizer(optimizer)
+    sent = [{key: value for key, value in state.items() if isinstance(value, torch.Tensor)}]
+    expected = train(parameter, optimizer, range(_TRIED_STEPS, 2 * _TRIED_STEPS))
+    # A new optimizer may fail for lack of what the first one had. Two differ if they draw other numbers than torch's.
+    with suppress(AttributeError, LookupError, TypeError, StateMismatch):
+        found = restarted()
+        if (found - expected).norm() <= 1e-5 * expected.norm() or not torch.equal(found, restarted()):
+            return ""
+    return (
+        "keeps more than numbers in its groups or attributes, and steps otherwise without that: keep it in "
+        "optimizer.state, as tensors with the shape of their parameter"
+    )
 
 
 def _inspect_in_fork(config: RunConfig, resumes: bool, folders: Sequence[str]) -> Findings:
@@ -287,7 +395,7 @@ def _inspect_in_fork(config: RunConfig, resumes: bool, folders: Sequence[str]) -
         raise ConfigError(findings)
     archive.use(findings.code)
     try:
-        _try_functions(config, findings.sizes)
+        _try_functions(config, findings.sizes, resumes)
     except ConfigError as error:
         raise ConfigError(
             f"the ranks get only the .py files of your modules, and with those {error}: install your package on all "

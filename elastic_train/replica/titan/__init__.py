@@ -6,6 +6,7 @@
 - ``models``: a model for this device, and its random initial weights
 - ``pipelines``: patches of torch that only a pipeline needs
 - ``loss``: cross-entropy, or the user's loss
+- ``padding``: finds a batch's padding, and keeps it out of the experts' balance
 - ``optimizers``: the inner optimizers, and which parameters each trains and decays
 - ``muon``: Muon on sharded matrices
 - ``rounding``: optimizer steps in bfloat16 that keep small updates

@@ -36,6 +36,7 @@ from torchtitan.protocols.module import Module
 from elastic_train.config.model.flavors import Shape
 from elastic_train.replica.titan.cpu_kernels import mask_documents, use_cpu_kernels
 from elastic_train.replica.titan.families import family_spec
+from elastic_train.replica.titan.padding import count_without_padding
 from elastic_train.tensors.shards import local
 
 Initialiser = Callable[[torch.Tensor], object]
@@ -70,6 +71,8 @@ def model_spec(
             if isinstance(module, MoE) and balance_step is not None:
                 module.load_balance_coeff = balance_step
         model = spec.parallelize_fn(model, **settings)
+        if shape.experts:
+            count_without_padding(model)
         if seed is None:
             leave_unset(model)
         else:

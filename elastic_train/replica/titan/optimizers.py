@@ -22,9 +22,11 @@ from torchtitan.models.gpt_oss.moe import GptOssGroupedExperts
 from elastic_train.config import OptimizerConfig
 from elastic_train.config.section import is_function
 from elastic_train.replica.own_code.functions import import_function
+from elastic_train.replica.own_code.optimizer_numbers import carry_numbers
 from elastic_train.replica.titan.muon import Fusion, Muon
 from elastic_train.replica.titan.rounding import RoundingAdam
-from elastic_train.replica.wrapped.model import WrappedModel
+from elastic_train.replica.wrapped.model import PREFIX, WrappedModel
+from elastic_train.replica.wrapped.roles import Role, roles_of
 
 Parameters = dict[str, nn.Parameter]
 
@@ -37,6 +39,9 @@ class InnerOptimizers(OptimizersContainer):
         settings: OptimizerConfig
         """With ``stochastic_rounding`` true only if the parameters are bfloat16."""
         rounding_seed: int = 0
+        seq_len: int = 1
+        roles_by_place: bool = False
+        """Treat a wrapped model as a built-in one, as the run did that this one resumes."""
 
     def __init__(self, config: Config, *, model_parts: list[nn.Module]) -> None:
         self.model_parts = model_parts
@@ -48,13 +53,19 @@ def _optimizers(config: InnerOptimizers.Config, part: nn.Module) -> Iterator[tor
     settings = config.settings
     parameters = {canonical_fqn(name): parameter for name, parameter in part.named_parameters()}
     parameters = {name: parameter for name, parameter in parameters.items() if parameter.requires_grad}
-    weights = _matrices(part, parameters)
-    layers = part.layers_prefix if isinstance(part, WrappedModel) else "layers."
+    tells_apart = settings.name == "Muon" or not settings.decay_norms_and_embeddings
+    roles = _roles(config, part, parameters) if tells_apart else {}
     matrices = {
-        name: p for name, p in weights.items() if settings.name == "Muon" and name.startswith(layers) and p.dim() <= 3
+        name: p
+        for name, p in parameters.items()
+        if settings.name == "Muon" and roles[name] is Role.HIDDEN and p.dim() <= 3
     }
     if others := {name: p for name, p in parameters.items() if name not in matrices}:
-        decaying = {name: p for name, p in others.items() if settings.decay_norms_and_embeddings or name in weights}
+        decaying = {
+            name: p
+            for name, p in others.items()
+            if settings.decay_norms_and_embeddings or roles[name] not in (Role.VECTOR, Role.EMBEDDING)
+        }
         exempt = {name: p for name, p in others.items() if name not in decaying}
         groups = [_group(decaying) | {"weight_decay": settings.weight_decay}, _group(exempt) | {"weight_decay": 0.0}]
         groups = [group for group in groups if group["params"]]
@@ -78,6 +89,7 @@ def _own_optimizer(settings: OptimizerConfig, groups: list[dict[str, Any]]) -> t
     # The function may make groups of its own, and checkpoints store the state by name.
     for group in optimizer.param_groups:
         group["param_names"] = [names[id(parameter)] for parameter in group["params"]]
+    carry_numbers(optimizer)
     return optimizer
 
 
@@ -102,14 +114,22 @@ def _group(parameters: Parameters) -> dict[str, Any]:
     return {"params": list(parameters.values()), "param_names": list(parameters)}
 
 
-def _matrices(part: nn.Module, parameters: Parameters) -> Parameters:
-    """Return the matrices and stacks of them, without embeddings. The biases of experts have two dimensions too."""
+def _roles(config: InnerOptimizers.Config, part: nn.Module, parameters: Parameters) -> dict[str, Role]:
+    """Return the parameters' roles. Those of a built-in model are known by their names."""
+    if isinstance(part, WrappedModel) and not config.roles_by_place:
+        return {PREFIX + name: role for name, role in roles_of(part.config.settings, config.seq_len).items()}
+    layers = part.layers_prefix if isinstance(part, WrappedModel) else "layers."
     embeddings = {id(module.weight) for module in part.modules() if isinstance(module, nn.Embedding)}
-    return {
-        name: parameter
-        for name, parameter in parameters.items()
-        if parameter.dim() > 1 and id(parameter) not in embeddings and "bias" not in name.rpartition(".")[2]
-    }
+
+    def role(name: str, parameter: nn.Parameter) -> Role:
+        if id(parameter) in embeddings:
+            return Role.EMBEDDING
+        # The biases of experts have two dimensions too.
+        if parameter.dim() < 2 or "bias" in name.rpartition(".")[2]:
+            return Role.VECTOR
+        return Role.HIDDEN if name.startswith(layers) else Role.OUTPUT
+
+    return {name: role(name, parameter) for name, parameter in parameters.items()}
 
 
 def _fusions(part: nn.Module) -> Iterator[tuple[str, Fusion]]:

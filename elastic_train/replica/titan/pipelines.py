@@ -14,6 +14,7 @@ from torch.distributed.pipelining import schedules, stage
 from elastic_train.config import ConfigError, RunConfig
 from elastic_train.config.parallelism import SCHEDULES, microbatches, schedule_name, stage_count
 from elastic_train.replica.health.error_text import one_line
+from elastic_train.tensors.shards import local
 
 
 def prepare_pipeline(config: RunConfig) -> None:
@@ -25,6 +26,7 @@ def prepare_pipeline(config: RunConfig) -> None:
     if config.parallelism.pipeline_parallel_schedule_csv:
         _check_schedule_file(config)
     _accept_microbatches()
+    _count_no_trial_pass()
     if SCHEDULES[schedule_name(config)].turns and config.validation.enable:
         _evaluate_in_a_v()
 
@@ -35,6 +37,24 @@ def _accept_microbatches() -> None:
     for schedule_class in schedule_classes:
         if "arg_mbs" not in inspect.signature(schedule_class.step).parameters:
             schedule_class.step = _takes_microbatches(schedule_class.step)
+
+
+@functools.cache
+def _count_no_trial_pass() -> None:
+    """A stage finds its shapes by a pass on made-up values, also after an evaluation. Experts would count them."""
+    stage_class: Any = stage.PipelineStage
+    prepare = stage_class._prepare_forward_infra
+
+    @functools.wraps(prepare)
+    def prepared(local_stage: Any, *args: Any, **kwargs: Any) -> Any:
+        buffers = local_stage.submod.named_buffers()
+        counts = [(local(each), local(each).clone()) for name, each in buffers if name.endswith("tokens_per_expert_E")]
+        result = prepare(local_stage, *args, **kwargs)
+        for live, before in counts:
+            live.copy_(before)
+        return result
+
+    stage_class._prepare_forward_infra = prepared
 
 
 @functools.cache

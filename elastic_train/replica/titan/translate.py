@@ -55,13 +55,20 @@ _DATA_KEYS = (
 
 
 def translate(
-    config: RunConfig, *, slot: int, run_dir: Path, data: RunData | None = None, new_weights: bool = True
+    config: RunConfig,
+    *,
+    slot: int,
+    run_dir: Path,
+    data: RunData | None = None,
+    new_weights: bool = True,
+    roles_by_place: bool = False,
 ) -> Trainer.Config:
     """Return the trainer's config for ``slot``. Traces, TensorBoard files and checkpoints go to ``run_dir``.
 
     Args:
         data: the run's resolved data; None: datasets are found by their names.
         new_weights: draw the initial weights; otherwise they are NaN until weights are loaded.
+        roles_by_place: as ``Incarnation.roles_by_place``.
 
     Raises:
         ConfigError: this rank's device does not support a setting.
@@ -93,7 +100,7 @@ def translate(
         ),
         metrics=StepMetrics.Config(**_fields(config.metrics), replica=slot),
         dataloader=training_loader(config, data, slot=slot),
-        optimizer=_optimizer(config, slot),
+        optimizer=_optimizer(config, slot, roles_by_place),
         lr_scheduler=LRSchedule.Config(**_fields(config.lr_scheduler), optimizer_name=config.optimizer.name),
         training=TrainingConfig(
             **_fields(training, without=(*_DATA_KEYS, "epochs", "loss", "mixed_precision_param", "enable_cpu_offload")),
@@ -173,13 +180,15 @@ def _of_replica(file: str | None, slot: int) -> str | None:
     return str(path.with_name(f"{path.stem}.replica_{slot}{path.suffix}"))
 
 
-def _optimizer(config: RunConfig, slot: int) -> InnerOptimizers.Config:
+def _optimizer(config: RunConfig, slot: int, roles_by_place: bool) -> InnerOptimizers.Config:
     # Under DiLoCo each replica rounds in its own way, so that their average has less noise.
     seed = config.debug.seed or 0
     if not config.diloco.traits.averages_gradients:
         seed = seed * config.orchestrator.replicas + slot
     settings = dataclasses.replace(config.optimizer, stochastic_rounding=rounds_stochastically(config))
-    return InnerOptimizers.Config(settings=settings, rounding_seed=seed)
+    return InnerOptimizers.Config(
+        settings=settings, rounding_seed=seed, seq_len=config.training.seq_len, roles_by_place=roles_by_place
+    )
 
 
 def _activation_checkpoint(config: ActivationCheckpointConfig) -> Any:

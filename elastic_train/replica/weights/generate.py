@@ -32,13 +32,16 @@ def generate(
             "as plain text"
         )
     from safetensors import SafetensorError
-    from transformers import AutoModelForCausalLM, AutoTokenizer, TextStreamer, set_seed
+    from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer, TextStreamer, set_seed
     from transformers.utils.logging import disable_progress_bar
+
+    from elastic_train.replica.wrapped.from_transformers import auto_class
 
     disable_progress_bar()
     try:
         tokenizer = AutoTokenizer.from_pretrained(folder)
-        model = AutoModelForCausalLM.from_pretrained(folder, dtype="auto").to(detect().type)
+        model_class = auto_class(AutoConfig.from_pretrained(folder)) or AutoModelForCausalLM
+        model = model_class.from_pretrained(folder, dtype="auto").to(detect().type)
     except (OSError, ValueError, SafetensorError) as error:
         raise EnvironmentProblem(f"transformers cannot read the model in {folder}: {error}") from error
     set_seed(seed)

@@ -2,5 +2,6 @@
 
 - ``modules``: builds their torch module, with weights or without, and finds its layers
 - ``from_transformers``: all that is done by that library
+- ``roles``: what it does with each parameter, for Muon and weight decay
 - ``model``: makes such a module a model for torchtitan's trainer, sharded by FSDP
 """

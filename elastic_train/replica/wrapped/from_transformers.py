@@ -26,13 +26,13 @@ from elastic_train.replica.weights.hf_folder import PICKLED, Names, refuse_adapt
 _ATTENTION_LAYERS = {"full_attention", "sliding_attention", "chunked_attention"}
 _UNSEPARATED = {
     "afmoe", "bert", "bert-generation", "big_bird", "biogpt", "camembert", "data2vec-text", "electra", "ernie",
-    "gpt_oss", "megatron-bert", "openai-gpt", "opt", "rembert", "roberta", "roberta-prelayernorm", "roc_bert", "xglm",
-    "xlm-roberta", "xlm-roberta-xl", "xmod",
+    "gpt_oss", "kosmos-2.5", "megatron-bert", "openai-gpt", "opt", "rembert", "roberta", "roberta-prelayernorm",
+    "roc_bert", "xglm", "xlm-roberta", "xlm-roberta-xl", "xmod",
 }  # fmt: skip
 """These take positions, but count them from elsewhere or mask nothing by them. ``check_architectures`` finds them."""
 _WITHOUT_GRADIENT = {
     "indexer", "encoder_attn", "encoder_attn_layer_norm", "cross_attn", "cross_attn_layer_norm", "crossattention",
-    "ln_cross_attn", "pooler", "image_encoder", "visual_projection", "embed_tokens_extend",
+    "ln_cross_attn", "pooler", "image_encoder", "visual_projection", "embed_tokens_extend", "vision_moe", "vqmodel",
 }  # fmt: skip
 """Parts inside a language model that text gives no gradient. ``check_architectures`` finds them too."""
 _OWN_FUNCTION = 'build it in a function of your own, and set model.name = "module:function"'
@@ -60,9 +60,11 @@ def new_model(model: ModelConfig) -> nn.Module:
     module: Any = auto_class(config).from_config(config, dtype=torch.float32, trust_remote_code=False)
     # Text gives the parts for images and sound no gradient, and weight decay would wear them away.
     if module.config.get_text_config() is not module.config and (decoder := module.get_decoder()) is not module:
-        module.requires_grad_(False)
-        for part in filter(None, (decoder, module.get_output_embeddings())):
-            part.requires_grad_(True)
+        for_text = {
+            id(p) for part in filter(None, (decoder, module.get_output_embeddings())) for p in part.parameters()
+        }
+        for parameter in module.parameters():
+            parameter.requires_grad &= id(parameter) in for_text
     for name, parameter in module.named_parameters():
         if _WITHOUT_GRADIENT.intersection(name.split(".")):
             parameter.requires_grad_(False)
@@ -158,15 +160,37 @@ def separates_documents(module: Any) -> bool:
     config = module.config.get_text_config()
     return (
         "position_ids" in inspect.signature(module.forward).parameters
-        and not module._is_stateful
+        and not any(getattr(part, "_is_stateful", False) for part in module.modules())
         and {*(getattr(config, "layer_types", None) or ())} <= _ATTENTION_LAYERS
-        and config.model_type not in _UNSEPARATED
+        and _UNSEPARATED.isdisjoint((config.model_type, module.config.model_type))
     )
+
+
+def position_ids(module: Any, positions: torch.Tensor) -> torch.Tensor:
+    """Return the positions as the model takes them.
+
+    Qwen-VL and its like have one each for time, height and width. They find packed documents only by a fourth.
+    """
+    return positions.expand(4, -1, -1) if hasattr(module.base_model, "get_rope_index") else positions
+
+
+def mask_only_the_balance(module: Any) -> bool:
+    """Let ``attention_mask`` reach only the loss that balances the experts. Return False if the model has none.
+
+    With a mask the layers would no longer look for the borders of packed documents. They need none, as padding is last.
+    """
+    configs = (module.config, module.config.get_text_config())
+    has_balance = any(getattr(config, "output_router_logits", False) for config in configs)
+    if has_balance:
+        module.base_model.register_forward_pre_hook(
+            lambda _, inputs, options: (inputs, options | {"attention_mask": None}), with_kwargs=True
+        )
+    return has_balance
 
 
 def needs_autocast(module: Any) -> bool:
     """Return whether the model expects its buffers in the type of its parameters."""
-    return module.config.model_type in ("minimax", "openai-gpt", "xglm")
+    return module.config.model_type in ("kosmos-2.5", "minimax", "openai-gpt", "xglm")
 
 
 def balance_factor(module: Any) -> float:
@@ -182,7 +206,7 @@ def balance_factor(module: Any) -> float:
 
 
 def refuse_bidirectional(module: Any) -> None:
-    """Raise ConfigError for a model that sees the tokens which it is to predict, as BERT does."""
+    """Raise ConfigError if the config says that the model sees the tokens which it is to predict, as BERT does."""
     config = module.config.get_text_config()
     wrong = {"is_decoder": False, "is_causal": False, "causal": False, "attn_type": "bi", "model_type": "cpmant"}
     entries = [entry for entry, value in wrong.items() if getattr(config, entry, None) == value]
@@ -222,15 +246,22 @@ def save(module: Any, tensors: Mapping[str, torch.Tensor], folder: Path, source:
 
 
 def auto_class(config: Any) -> Any:
-    """Of some models for images and text, the causal language model is only a part, and its export would be too."""
-    from transformers import MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING, AutoModelForCausalLM, AutoModelForImageTextToText
+    """Return the class that builds the whole model with its output layer; None if transformers has none.
 
-    sees_images = config.get_text_config() is not config and type(config) in MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING
-    return AutoModelForImageTextToText if sees_images else AutoModelForCausalLM
+    Of a model that also takes images or sound, the causal language model is only a part, and its export would be too.
+    """
+    import transformers
+
+    is_causal = type(config) in transformers.MODEL_FOR_CAUSAL_LM_MAPPING
+    if type(config) in transformers.MODEL_FOR_MULTIMODAL_LM_MAPPING and (
+        config.get_text_config() is not config or not is_causal
+    ):
+        return transformers.AutoModelForMultimodalLM
+    return transformers.AutoModelForCausalLM if is_causal else None
 
 
 def _config_of(model: ModelConfig, weights: Path | None = None) -> Any:
-    from transformers import CONFIG_MAPPING, MODEL_FOR_CAUSAL_LM_MAPPING, AutoConfig, __version__
+    from transformers import CONFIG_MAPPING, AutoConfig, __version__
     from transformers.utils.logging import disable_progress_bar
 
     disable_progress_bar()
@@ -255,7 +286,7 @@ def _config_of(model: ModelConfig, weights: Path | None = None) -> Any:
             config = AutoConfig.from_pretrained(folder, trust_remote_code=False)
         except Exception as error:  # Its checks raise several kinds.
             raise ConfigError(f"transformers refuses the model's {CONFIG} with {_summary(error)}") from error
-    if type(config) not in MODEL_FOR_CAUSAL_LM_MAPPING or config.is_encoder_decoder:
+    if auto_class(config) is None or config.is_encoder_decoder:
         raise ConfigError(f"model_type {kind!r} is no causal language model: use one that predicts the next token")
     return config
 

@@ -33,11 +33,13 @@ from elastic_train.replica.titan.loss import Prediction
 from elastic_train.replica.titan.models import shard_slices, sum_without_scaling
 from elastic_train.replica.wrapped.from_transformers import (
     balance_factor,
+    mask_only_the_balance,
     needs_autocast,
+    position_ids,
     pretrained_model,
     separates_documents,
 )
-from elastic_train.replica.wrapped.modules import empty_module, layer_list, new_module, own_logits, seeded_on_host
+from elastic_train.replica.wrapped.modules import empty_module, layer_list, logits_of, new_module, seeded_on_host
 from elastic_train.tensors.shards import local
 
 PREFIX = "module."
@@ -92,6 +94,7 @@ class WrappedModel(BaseModel):
             for name, buffer in part.named_buffers(recurse=False, remove_duplicate=False)
         ]
         self._takes_positions = config.settings.name == TRANSFORMERS and separates_documents(self.module)
+        self._takes_mask = config.settings.name == TRANSFORMERS and mask_only_the_balance(self.module)
         self.compute_dtype = torch.float32
         self._autocasts = config.settings.name != TRANSFORMERS or needs_autocast(self.module)
         for part in self.module.modules():
@@ -106,18 +109,27 @@ class WrappedModel(BaseModel):
     def verify_module_protocol(self) -> None:
         """The module's parts are plain torch modules, which only torchtitan's own initialisation would mind."""
 
-    def forward(self, tokens: torch.Tensor, positions: torch.Tensor | None = None) -> Prediction:
+    def forward(
+        self, tokens: torch.Tensor, positions: torch.Tensor | None = None, is_padding: torch.Tensor | None = None
+    ) -> Prediction:
         settings = self.config.settings
         # FSDP gives the parameters the type of the computation. Buffers keep theirs, as RoPE's frequencies must.
         is_mixed = self._autocasts and self.compute_dtype != torch.float32
         with torch.autocast(tokens.device.type, self.compute_dtype) if is_mixed else nullcontext():
             if settings.name == TRANSFORMERS:
-                return self._predict_by_transformers(tokens, positions)
-            return Prediction(own_logits(self.module, settings, tokens, positions), None)
+                return self._predict_by_transformers(tokens, positions, is_padding)
+            return Prediction(logits_of(self.module, settings, tokens, positions, is_padding), None)
 
-    def _predict_by_transformers(self, tokens: torch.Tensor, positions: torch.Tensor | None) -> Prediction:
+    def _predict_by_transformers(
+        self, tokens: torch.Tensor, positions: torch.Tensor | None, is_padding: torch.Tensor | None
+    ) -> Prediction:
         # Without a cache and a mask, transformers finds the borders of packed documents by their positions.
-        options = {"position_ids": positions} if self._takes_positions else {}
+        options = {}
+        if self._takes_positions and positions is not None:
+            options["position_ids"] = position_ids(self.module, positions)
+        if self._takes_mask and is_padding is not None:
+            # The balance of no token at all would be NaN. Such a batch has no label, so its balance has no weight.
+            options["attention_mask"] = ~is_padding | is_padding.all()
         output = self.module(input_ids=tokens, use_cache=False, return_dict=True, **options)
         balance = getattr(output, "aux_loss", None)
         return Prediction(

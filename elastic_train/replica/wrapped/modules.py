@@ -6,7 +6,7 @@ import inspect
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import nn
@@ -64,16 +64,23 @@ def seeded_on_host(seed: int) -> Iterator[None]:
         torch.set_default_dtype(dtype)
 
 
-def own_logits(
-    module: nn.Module, model: ModelConfig, tokens: torch.Tensor, positions: torch.Tensor | None
+def logits_of(
+    module: nn.Module,
+    model: ModelConfig,
+    tokens: torch.Tensor,
+    positions: torch.Tensor | None,
+    is_padding: torch.Tensor | None = None,
 ) -> torch.Tensor:
-    """Call the user's module.
+    """Call the user's module, or one of transformers on a single document.
 
     Raises:
         ConfigError: it returns no logits for these tokens.
     """
-    takes_positions = "positions" in inspect.signature(module.forward).parameters
-    output = module(tokens, **({"positions": positions} if takes_positions else {}))
+    if model.name == TRANSFORMERS:
+        return cast(torch.Tensor, module(input_ids=tokens, use_cache=False, return_dict=True).logits)
+    is_padding = torch.zeros_like(tokens, dtype=torch.bool) if is_padding is None else is_padding
+    offered, taken = {"positions": positions, "is_padding": is_padding}, inspect.signature(module.forward).parameters
+    output = module(tokens, **{name: value for name, value in offered.items() if name in taken})
     logits, shape = getattr(output, "logits", output), (*tokens.shape, model.vocab_size)
     if not isinstance(logits, torch.Tensor) or logits.shape != shape:
         found = tuple(logits.shape) if isinstance(logits, torch.Tensor) else type(logits).__name__
@@ -87,7 +94,8 @@ def own_logits(
 def layer_list(module: nn.Module) -> nn.Module:
     """Return the container of the model's layers; an empty one if it has none.
 
-    That is the largest whose members can be called, and share no parameter with another part of the model.
+    That is the largest whose members can be called, and share no parameter with another part of the model. In a model
+    of transformers the text model's comes before that of a vision encoder, which may be larger.
     """
     uses = _uses(module)
 
@@ -100,8 +108,10 @@ def layer_list(module: nn.Module) -> nn.Module:
             and all(uses[key] == count for member in members for key, count in _uses(member).items())
         )
 
-    def size(container: nn.Module) -> int:
-        return sum(parameter.numel() for parameter in container.parameters())
+    def size(container: nn.Module) -> tuple[bool, int]:
+        parameters = [*container.parameters()]
+        is_for_text = hasattr(module, "get_decoder") and any(parameter.requires_grad for parameter in parameters)
+        return is_for_text, sum(parameter.numel() for parameter in parameters)
 
     return max((nn.ModuleList(), *filter(holds_layers, module.modules())), key=size)
 

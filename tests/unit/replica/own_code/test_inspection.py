@@ -89,6 +89,30 @@ def loading(vocab_size):
     model[1].load_state_dict(model[1].state_dict())
     return model
 
+class Warming(Peeking):
+    passes = 0
+    def forward(self, tokens):
+        self.passes += self.training
+        return nn.Embedding.forward(self, tokens) * min(1, self.passes / 100)
+
+class WarmingInBuffer(Warming):
+    def __init__(self, vocab_size):
+        super().__init__(vocab_size)
+        self.register_buffer("count", torch.zeros(()))
+        self.passes = self.count
+
+class Remembering(torch.optim.SGD):
+    def step(self):
+        (parameter,) = self.param_groups[0]["params"]
+        self.gradients = [*getattr(self, "gradients", [])[-3:], parameter.grad]
+        parameter.data -= 0.01 * sum(self.gradients)
+
+class Logging(torch.optim.SGD):
+    def step(self):
+        self.history = [*getattr(self, "history", []), self.param_groups[0]["lr"]]
+        super().step()
+
+def with_z(logits, labels): return summed(logits, labels) + logits.logsumexp(-1).square().sum()
 def summed(logits, labels): return cross_entropy(logits.flatten(0, 1), labels.flatten(), reduction="sum")
 def mean(logits, labels): return cross_entropy(logits.flatten(0, 1), labels.flatten())
 def each(logits, labels): return cross_entropy(logits.flatten(0, 1), labels.flatten(), reduction="none")
@@ -157,6 +181,8 @@ def test_a_models_sizes_are_found_and_stored():
         ({"training__loss": "mine:each"}, "it must return one number"),
         ({"training__loss": "mine:summed", "parallelism__tensor_parallel_degree": "2"}, "logits on one rank"),
         ({"optimizer__name": "mine:noisy", "diloco__averaging": "gradients"}, "it draws random numbers"),
+        ({"optimizer__name": "mine:Remembering"}, "would lose state, because .* keeps more than numbers"),
+        ({"model__name": "mine:Warming", "training__seq_len": "8"}, "would lose state, .* nor a persistent buffer"),
         ({"optimizer__name": "torch.optim:Adafactor"}, 'peers cannot send its state "row_var"'),
         *(
             ({"model__name": "mine:tied", f"parallelism__{kind}_parallel_degree": "2"}, "only FSDP splits")
@@ -171,6 +197,26 @@ def test_a_broken_contract_is_refused_with_its_cause(flags: dict[str, str], text
 
     with pytest.raises(ConfigError, match=text):
         inspected_here(**flags)
+
+
+def notes_of(resumes: bool = False, **flags: str) -> list[str]:
+    return inspect(load(training__seq_len="8", **flags).config, resumes, [str(Path.cwd())]).notes
+
+
+def test_state_that_is_carried_or_changes_no_result_is_accepted():
+    assert (
+        notes_of(model__name="mine:WarmingInBuffer", optimizer__name="mine:Logging", training__loss="mine:summed") == []
+    )
+
+
+def test_a_run_with_state_that_gets_lost_resumes_with_notes():
+    notes = notes_of(resumes=True, model__name="mine:Warming", optimizer__name="mine:Remembering")
+    assert ["would lose state" in note for note in notes] == [True, True]
+
+
+def test_a_loss_that_would_train_on_padding_gets_a_note():
+    (note,) = notes_of(training__loss="mine:with_z")
+    assert "also counts tokens with the label -100" in note
 
 
 def test_rounding_errors_are_no_look_at_later_tokens():

@@ -55,7 +55,11 @@ def loaded(folder: Path):
 
 
 @pytest.mark.parametrize(
-    "kind", ["gpt2", "mistral", "qwen2", "gemma3_text", "mixtral", "mamba", "opt", "roberta", "deepseek_v32"]
+    "kind",
+    [
+        *("gpt2", "mistral", "qwen2", "gemma3_text", "mixtral", "mamba", "opt", "roberta", "deepseek_v32"),
+        *("mistral3", "qwen2_5_vl"),
+    ],
 )
 def test_logits_gradients_and_export_are_those_of_transformers(kind: str, tmp_path: Path):
     write_small_model(kind, tmp_path / "in")
@@ -94,6 +98,37 @@ def test_the_loss_that_balances_experts_counts_in_training_only(kind: str, facto
     torch.testing.assert_close(evaluated, expected.loss - 0.5 * expected.aux_loss)
 
 
+@pytest.mark.parametrize("kind", ["mixtral", "jetmoe"])
+def test_padding_changes_no_gradient_of_packed_documents(kind: str, tmp_path: Path):
+    experts = {"model_type": kind, "output_router_logits": True, "router_aux_loss_coef": 0.5, "aux_loss_coef": 0.5}
+    theirs = publish(tmp_path, MISTRAL | experts)
+    ours, is_padding = loaded(tmp_path), POSITIONS >= 12
+    labels = TOKENS.roll(-1).masked_fill(is_padding, -100)
+
+    prediction = ours(
+        TOKENS.masked_fill(is_padding, 0), torch.where(is_padding, POSITIONS - 12, POSITIONS % 6), is_padding
+    )
+    SummedLoss.Config().build()(prediction, labels, torch.tensor(24))[0].backward()
+
+    output = theirs(TOKENS[:, :12].reshape(4, 6))
+    entropy = torch.nn.functional.cross_entropy(output.logits.flatten(0, 1), labels[:, :12].flatten())
+    (entropy + 0.5 * output.aux_loss).backward()
+    for (name, parameter), other in zip(ours.named_parameters(), theirs.parameters(), strict=True):
+        torch.testing.assert_close(parameter.grad.full_tensor(), other.grad, atol=1e-4, rtol=1e-3, msg=name)
+    assert ours(0 * TOKENS, POSITIONS, POSITIONS >= 0).penalty.isfinite()
+
+
+def test_a_small_model_is_causal_if_it_computes_so(tmp_path: Path, monkeypatch):
+    # Old releases of transformers wrote this entry into every config.
+    publish(tmp_path, {**MISTRAL, "model_type": "mamba", "is_decoder": False})
+    config_for(tmp_path)
+
+    publish(tmp_path / "bert", {**MISTRAL, "model_type": "bert"})
+    monkeypatch.setattr("elastic_train.replica.wrapped.from_transformers.refuse_bidirectional", lambda _: None)
+    with pytest.raises(ConfigError, match="depend on later tokens"):
+        config_for(tmp_path / "bert")
+
+
 def test_new_weights_follow_the_seed_and_need_no_folder(tmp_path: Path):
     keys = {
         "model__hf_config": json.dumps(MISTRAL),
@@ -109,7 +144,7 @@ def test_new_weights_follow_the_seed_and_need_no_folder(tmp_path: Path):
     assert first[name].to_local().std() == pytest.approx(0.02, rel=0.1)
 
 
-@pytest.mark.parametrize("kind", ["gemma3", "qwen3_5"])
+@pytest.mark.parametrize("kind", ["gemma3", "qwen3_5", "llava"])
 def test_the_parts_for_images_do_not_train_and_are_exported(kind: str, tmp_path: Path):
     write_small_model(kind, folder := tmp_path / "in")
     (folder / "preprocessor_config.json").write_text('{"size": 8}')
@@ -232,8 +267,9 @@ class Sharing(torch.nn.Module):
             part.register_buffer("kept", kept)
             part.register_buffer("computed", computed, persistent=False)
 
-    def forward(self, tokens: torch.Tensor, positions: torch.Tensor) -> torch.Tensor:
-        return self.head(self.embedding(tokens) * self.head.kept + self.head.computed * positions[..., None])
+    def forward(self, tokens: torch.Tensor, positions: torch.Tensor, is_padding: torch.Tensor) -> torch.Tensor:
+        hidden = self.embedding(tokens) * self.head.kept + self.head.computed * positions[..., None]
+        return self.head(hidden * ~is_padding[..., None])
 
 
 def test_what_a_module_of_the_user_shares_stays_shared(tmp_path: Path):
@@ -242,7 +278,8 @@ def test_what_a_module_of_the_user_shares_stays_shared(tmp_path: Path):
     ours = sharded_model(config, tmp_path)
 
     torch.manual_seed(3)
-    torch.testing.assert_close(ours(TOKENS, POSITIONS).logits, Sharing(2048)(TOKENS, POSITIONS))
+    batch = (TOKENS, POSITIONS, POSITIONS > 15)
+    torch.testing.assert_close(ours(*batch).logits, Sharing(2048)(*batch))
     assert ours.module.head.kept is ours.module.embedding.kept
     assert [*ours.state_dict()] == ["module.embedding.weight", "module.embedding.kept"]
 
@@ -283,6 +320,7 @@ def test_check_device_may_replace_the_tokenizer_of_qwen_and_a_stored_config_may_
         ({"model_type": "mine", "auto_map": {"AutoConfig": "code.Config"}}, "no model_type 'mine', and code in"),
         ({"model_type": "t5"}, "is no causal language model"),
         ({"model_type": "bert"}, "with is_decoder = false .* sees the tokens"),
+        ({"model_type": "blip"}, "predicts no token from text alone .*pixel_values"),
         ({"model_type": "qwen2"}, "reads any tokenizer of qwen2 as Qwen2Tokenizer"),
         ({"hidden_size": "wide"}, "transformers refuses .*hidden_size"),
         ({"quantization_config": {"bits": 4}}, "quantization_config"),

@@ -1,0 +1,114 @@
+"""Makes the numbers that a user's optimizer keeps outside of tensors part of its state.
+
+Many count their steps in their groups, in an attribute, or as an ``int`` in a parameter's state. Checkpoints and peers
+carry only the tensors of ``optimizer.state``. So between two steps these numbers are scalar tensors there, and during a
+step they are back in their places. Each parameter has its own copy, because a joiner gets its parameters in pieces that
+are of different steps, and steps each piece by itself.
+"""
+
+from __future__ import annotations
+
+from types import MethodType
+from typing import Any
+
+import torch
+
+from elastic_train.tensors.shards import local
+
+CARRIED = "carried/"
+"""Begins the keys of these tensors: ``carried/<place>/<name>``. The place of a tensor ends in ``_tensor``."""
+IN_GROUP = f"{CARRIED}group/"
+
+_OF_THE_SCHEDULE = ("lr", "initial_lr")
+_TYPES = {bool: torch.bool, int: torch.int64, float: torch.float64}
+
+
+def carry_numbers(optimizer: torch.optim.Optimizer) -> None:
+    """Wrap the ``step`` of a new optimizer. Settings that no step changes are left out, so a resume may change them."""
+    step = optimizer.step
+    attributes = _Place("attribute", vars(optimizer))
+    groups = [_Place("group", group) for group in optimizer.param_groups]
+
+    def carrying_step(_: object, *inputs: Any, **options: Any) -> Any:
+        stepped = [group for group in groups if any(p.grad is not None for p in group.values["params"])]
+        parameters = [parameter for group in stepped for parameter in group.values["params"]]
+        # A parameter without a gradient may be one that a joiner has not got yet.
+        newest = {id(p): _take_carried(optimizer, p) for p in parameters}
+        for place in (attributes, *stepped) if stepped else ():
+            members = parameters if place is attributes else place.values["params"]
+            place.load(next(newest[id(p)] for p in members if p.grad is not None))
+        for parameter in parameters:
+            if own := _values_of("state", newest[id(parameter)]):
+                optimizer.state[parameter].update(own)
+        result = step(*inputs, **options)
+        for group in stepped:
+            shared = attributes.changes() | group.changes()
+            for parameter in group.values["params"]:
+                state = optimizer.state.get(parameter, {})
+                own = {name: state.pop(name) for name, value in [*state.items()] if type(value) in _TYPES}
+                if carried := _as_tensors("state", own) | {key: value.clone() for key, value in shared.items()}:
+                    optimizer.state[parameter].update(carried)
+        return result
+
+    # A method, since torch's schedules wrap its function.
+    optimizer.step = MethodType(carrying_step, optimizer)  # type: ignore[method-assign]
+
+
+class _Place:
+    """A group, or the optimizer's attributes."""
+
+    def __init__(self, name: str, values: dict[str, Any]) -> None:
+        self._name = name
+        self.values = values
+        self._first = _as_tensors(name, self._numbers())
+
+    def changes(self) -> dict[str, torch.Tensor]:
+        """Return the numbers that differ from those before the first step."""
+        now = _as_tensors(self._name, self._numbers())
+        return {key: value for key, value in now.items() if key not in self._first or value != self._first[key]}
+
+    def load(self, changes: dict[str, torch.Tensor]) -> None:
+        """Return to the numbers before the first step, and apply ``changes``."""
+        values = _values_of(self._name, self._first | changes)
+        for name in self._numbers().keys() - values.keys():
+            del self.values[name]
+        for name, value in values.items():
+            if isinstance(value, torch.Tensor) and isinstance(present := self.values.get(name), torch.Tensor):
+                local(present.detach()).copy_(value)
+            else:
+                self.values[name] = value
+
+    def _numbers(self) -> dict[str, Any]:
+        return {
+            name: value
+            for name, value in self.values.items()
+            if name not in _OF_THE_SCHEDULE
+            and (value.dim() == 0 if isinstance(value, torch.Tensor) else type(value) in _TYPES)
+            # Such a flag tends to say that other attributes have been made, which a new optimizer lacks.
+            and not (self._name == "attribute" and isinstance(value, bool))
+        }
+
+
+def _take_carried(optimizer: torch.optim.Optimizer, parameter: torch.Tensor) -> dict[str, torch.Tensor]:
+    state = optimizer.state.get(parameter, {})
+    return {key: state.pop(key) for key in [*state] if str(key).startswith(CARRIED)}
+
+
+def _as_tensors(place: str, numbers: dict[str, Any]) -> dict[str, torch.Tensor]:
+    tensors = {}
+    for name, value in numbers.items():
+        if isinstance(value, torch.Tensor):
+            tensors[f"{CARRIED}{place}_tensor/{name}"] = local(value.detach()).to("cpu", copy=True)
+        else:
+            tensors[f"{CARRIED}{place}/{name}"] = torch.tensor(value, dtype=_TYPES[type(value)], device="cpu")
+    return tensors
+
+
+def _values_of(place: str, tensors: dict[str, torch.Tensor]) -> dict[str, Any]:
+    """Invert ``_as_tensors``."""
+    values = {}
+    for key, tensor in tensors.items():
+        _, where, name = key.split("/", 2)
+        if where.removesuffix("_tensor") == place:
+            values[name] = tensor.item() if where == place else tensor.clone()
+    return values
