@@ -13,11 +13,12 @@ _MOST_DETAILS = 40
 """Of one kind. Records whose keys are data, such as ids, would otherwise fill the memory."""
 
 
-class Kind(StrEnum):
+class FindingKind(StrEnum):
     """A host's cache stores these values."""
 
     REJECTED = auto()
     NO_ANSWER = auto()
+    NO_QUESTION = auto()
     OTHER_ROLE = auto()
     NO_CONVERSATION = auto()
     CONVERSATION_AS_TEXT = auto()
@@ -38,62 +39,69 @@ class Kind(StrEnum):
 
 _OTHER_TEMPLATE = "put a template that does into the tokenizer's chat_template.jinja"
 _NOTES = {
-    Kind.REJECTED: "{share} cannot be used, and are left out; {first}: {detail}",
-    Kind.NO_ANSWER: "{share} have no answer to train on, and are left out (first: {first})",
-    Kind.OTHER_ROLE: (
+    FindingKind.REJECTED: "{share} cannot be used, and are left out; {first}: {detail}",
+    FindingKind.NO_ANSWER: "{share} have no answer to train on, and are left out (first: {first})",
+    FindingKind.NO_QUESTION: "{share} have an empty {details}, so their answer is learned without it (first: {first})",
+    FindingKind.OTHER_ROLE: (
         '{share} have messages of the role {details}, which count in no loss: give answers the role "assistant"'
     ),
-    Kind.NO_CONVERSATION: "{share} are not valid conversations, and are trained on as plain text; {first}: {detail}",
-    Kind.CONVERSATION_AS_TEXT: (
+    FindingKind.NO_CONVERSATION: (
+        "{share} are not valid conversations, and are trained on as plain text; {first}: {detail}"
+    ),
+    FindingKind.CONVERSATION_AS_TEXT: (
         "{share} look like the JSON of conversations, but the column begins with other text, so they are trained on "
         "as plain text: to train on their answers, put them into a dataset of their own"
     ),
-    Kind.WITHOUT_TEMPLATE: (
+    FindingKind.WITHOUT_TEMPLATE: (
         "{share} have a prompt and a completion as plain text, which are joined without the chat template: prompt the "
         'model in the same way, or, to train a chat, rename these fields to "instruction" and "output"'
     ),
-    Kind.UNUSED_MESSAGE_FIELD: "{share} have messages with fields that have no effect: {details} (first: {first})",
-    Kind.BAD_CALL: (
+    FindingKind.UNUSED_MESSAGE_FIELD: (
+        "{share} have messages with fields that have no effect: {details} (first: {first})"
+    ),
+    FindingKind.BAD_CALL: (
         "{share} have a tool call whose text is no JSON object, and the model learns that text as it is (first: "
         "{first})"
     ),
-    Kind.CALLS_NOT_PRINTED: (
+    FindingKind.CALLS_NOT_PRINTED: (
         "{share} have tool calls that the chat template does not print, so those messages are kept out of the loss: "
         f"to teach the calls, {_OTHER_TEMPLATE}"
     ),
-    Kind.NOT_PRINTED: (
+    FindingKind.NOT_PRINTED: (
         "{share} have parts that the chat template does not print, so the model never sees them: {details} (first: "
         "{first})"
     ),
-    Kind.CHANGED: "{share} have a message whose text the chat template cuts or changes (first: {first})",
-    Kind.SYSTEM_MERGED: (
+    FindingKind.CHANGED: "{share} have a message whose text the chat template cuts or changes (first: {first})",
+    FindingKind.SYSTEM_MERGED: (
         "{share} have a system prompt, which the chat template does not print before an answer, so it is put at the "
         "beginning of the user's first message: prompt the model in the same way"
     ),
-    Kind.OTHERS_IN_LOSS: (
+    FindingKind.OTHERS_IN_LOSS: (
         "{share} have messages of the role {details} in the loss, as the chat template prints them within the "
         "assistant's part: enclose only the assistant's words in {{% generation %}} and {{% endgeneration %}}"
     ),
-    Kind.ANSWER_OUTSIDE_LOSS: (
+    FindingKind.ANSWER_OUTSIDE_LOSS: (
         "{share} have words of the assistant that the chat template prints outside the part that counts in the loss: "
         "enclose them in {{% generation %}} and {{% endgeneration %}}"
     ),
-    Kind.EMPTY_ANSWER: "{share} have an empty answer, which teaches the model to say nothing (first: {first})",
-    Kind.STOP_ADDED: (
+    FindingKind.EMPTY_ANSWER: "{share} have an empty answer, which teaches the model to say nothing (first: {first})",
+    FindingKind.STOP_ADDED: (
         "{share} get {details} behind their last answer, since the chat template ends it with no stop token"
     ),
-    Kind.NO_STOP: "{share} have an answer that ends in no stop token, so it does not teach to stop (first: {first})",
-    Kind.STOP_IN_TEXT: (
+    FindingKind.NO_STOP: (
+        "{share} have an answer that ends in no stop token, so it does not teach to stop (first: {first})"
+    ),
+    FindingKind.STOP_IN_TEXT: (
         "{share} have the stop token {details} in the text of a message: write messages without the template's "
         "tokens, which the run adds (first: {first})"
     ),
 }
 
 
-class Finding(NamedTuple):
+class RecordFinding(NamedTuple):
     """Something surprising in one record."""
 
-    kind: Kind
+    kind: FindingKind
     detail: str = ""
 
 
@@ -108,23 +116,23 @@ class Count:
 
 
 @dataclass
-class Findings:
+class FindingCounts:
     """The findings of many records."""
 
     records: int = 0
     unused: set[str] = field(default_factory=set)
     """Fields of records that have no effect."""
-    counts: dict[Kind, Count] = field(default_factory=dict)
+    counts: dict[FindingKind, Count] = field(default_factory=dict)
 
-    def add(self, record: str, found: Iterable[Finding]) -> None:
+    def add(self, record: str, found: Iterable[RecordFinding]) -> None:
         """Count the findings of the record of this name, once for each kind."""
-        details: dict[Kind, list[str]] = {}
+        details: dict[FindingKind, list[str]] = {}
         for kind, detail in found:
             details.setdefault(kind, []).append(detail)
         for kind, of_kind in details.items():
             self.add_count(kind, Count(1, record, of_kind))
 
-    def add_count(self, kind: Kind, count: Count) -> None:
+    def add_count(self, kind: FindingKind, count: Count) -> None:
         """Count records that come after those counted so far."""
         total = self.counts.setdefault(kind, Count(0, count.first))
         total.records += count.records
@@ -136,16 +144,16 @@ class Findings:
         if len(self.unused) < _MOST_DETAILS:
             self.unused.update(names)
 
-    def merge(self, later: Findings) -> None:
+    def merge(self, later: FindingCounts) -> None:
         """Add the findings of later records."""
         self.records += later.records
         self.add_unused(later.unused)
         for kind, count in later.counts.items():
             self.add_count(kind, count)
 
-    def notes(self, *, is_sample: bool = False, but: Kind | None = None) -> Iterator[str]:
+    def notes(self, *, is_sample: bool = False, but: FindingKind | None = None) -> Iterator[str]:
         """Yield a note for each kind, the gravest first."""
-        for kind in Kind:
+        for kind in FindingKind:
             if kind != but and (count := self.counts.get(kind)):
                 yield note_on(kind, share_text(count.records, self.records, is_sample=is_sample), count)
 
@@ -155,13 +163,13 @@ class Findings:
         return {"records": self.records, "unused": sorted(self.unused), "counts": counts}
 
     @classmethod
-    def from_json(cls, stored: dict[str, Any]) -> Findings:
+    def from_json(cls, stored: dict[str, Any]) -> FindingCounts:
         """Return what ``to_json`` got."""
-        counts = {Kind(kind): Count(**count) for kind, count in stored["counts"].items()}
+        counts = {FindingKind(kind): Count(**count) for kind, count in stored["counts"].items()}
         return cls(stored["records"], set(stored["unused"]), counts)
 
 
-def note_on(kind: Kind, share: str, count: Count) -> str:
+def note_on(kind: FindingKind, share: str, count: Count) -> str:
     """Return the note on one kind. ``share`` says how many records have it."""
     detail = next(iter(count.details), "")
     return _NOTES[kind].format(share=share, first=count.first, detail=detail, details=listed(count.details))

@@ -18,7 +18,7 @@ from elastic_train.config import EnvironmentProblem
 from elastic_train.data.files.formats import TABLES, is_plain
 from elastic_train.data.files.ranges import size_of
 from elastic_train.data.files.records import RecordReader
-from elastic_train.data.findings import Finding, Findings, Kind
+from elastic_train.data.findings import FindingCounts, FindingKind, RecordFinding
 from elastic_train.data.sources import Source, hub_cells, spread_files, texts_in
 from elastic_train.storage.store_path import Location
 
@@ -31,7 +31,7 @@ _TABLE_ROWS = 1 << 14
 _BATCH_ROWS = 1024
 
 
-class Beginning(NamedTuple):
+class FirstTexts(NamedTuple):
     """The first documents of a file."""
 
     texts: list[str]
@@ -42,10 +42,10 @@ class Beginning(NamedTuple):
 class Preview(NamedTuple):
     """What was read of a dataset."""
 
-    files: list[Beginning]
+    files: list[FirstTexts]
     share: float
     """Of the dataset's bytes, that those files have; 0: unknown."""
-    findings: Findings
+    findings: FindingCounts
 
     @property
     def texts(self) -> list[str]:
@@ -72,7 +72,7 @@ def preview_of(source: Source) -> Preview:
 def _read(source: Source) -> Preview:
     reader = source.reader()
     if source.kind == "hub":
-        return Preview([Beginning(list(_streamed(source, reader)), 0.0)], 0.0, reader.findings)
+        return Preview([FirstTexts(list(_streamed(source, reader)), 0.0)], 0.0, reader.findings)
     paths = spread_files(source, _FILES)
     size, budget = sum(map(size_of, paths)), _READ_BYTES
     if source.is_chat and paths and (source.kind in TABLES or not is_plain(paths[0])):
@@ -93,10 +93,10 @@ def _streamed(source: Source, reader: RecordReader) -> Iterable[str]:
         except ValueError as error:
             if not source.renders:
                 raise EnvironmentProblem(f"{name}: {error}") from error
-            reader.findings.add(name, [Finding(Kind.REJECTED, str(error))])
+            reader.findings.add(name, [RecordFinding(FindingKind.REJECTED, str(error))])
 
 
-def _beginning(source: Source, reader: RecordReader, path: Location, most: int, files: int) -> Beginning:
+def _beginning(source: Source, reader: RecordReader, path: Location, most: int, files: int) -> FirstTexts:
     """Read about ``most`` bytes of one of that many files."""
     size = size_of(path)
     if size <= most:
@@ -106,12 +106,12 @@ def _beginning(source: Source, reader: RecordReader, path: Location, most: int, 
         texts, share = _first(islice(texts_in(reader, path, _BATCH_ROWS), _TABLE_ROWS // files), most)
         # Conversations without an answer give no document.
         rows = (reader.findings.records - before) * share if source.is_chat else len(texts)
-        return Beginning(texts, max(1, rows) / max(1, _rows(path, source.kind, size, most)))
+        return FirstTexts(texts, max(1, rows) / max(1, _rows(path, source.kind, size, most)))
     # No reader tells how far it is in a compressed file. In a copy of the beginning it comes to a known end.
     with tempfile.TemporaryDirectory() as folder, path.open("rb") as file:
         (copy := Path(folder, path.name)).write_bytes(file.read(most))
         texts, share = _first(_up_to_cut(texts_in(reader, copy, _BATCH_ROWS)), most)
-    return Beginning(texts, share * most / size)
+    return FirstTexts(texts, share * most / size)
 
 
 def _up_to_cut(texts: Iterable[str]) -> Iterable[str]:
@@ -119,7 +119,7 @@ def _up_to_cut(texts: Iterable[str]) -> Iterable[str]:
         yield from texts
 
 
-def _first(texts: Iterable[str], most: int) -> Beginning:
+def _first(texts: Iterable[str], most: int) -> FirstTexts:
     """Return the texts up to about ``most`` characters, and their share of all."""
     kept, chars, total = list[str](), 0, 0
     for text in texts:
@@ -127,7 +127,7 @@ def _first(texts: Iterable[str], most: int) -> Beginning:
         if chars < most:
             kept.append(text)
             chars = total
-    return Beginning(kept, chars / total if total else 1.0)
+    return FirstTexts(kept, chars / total if total else 1.0)
 
 
 def _rows(path: Location, kind: str, size: int, most: int) -> float:

@@ -31,8 +31,7 @@ from elastic_train.data.files.ranges import location_of
 from elastic_train.data.files.records import PEEKED_RECORDS, Column, RecordReader, cells_in, choose_column
 from elastic_train.data.files.text_json_and_csv import Cell
 from elastic_train.data.files.token_formats import describe, is_companion
-from elastic_train.data.findings import Finding, Findings
-from elastic_train.data.findings import Kind as FindingKind
+from elastic_train.data.findings import FindingCounts, FindingKind, RecordFinding
 from elastic_train.data.selection import EVERYTHING, TEXT_COLUMN, VALIDATION, Selection, listed
 from elastic_train.data.tokenization.tokenizer import (
     Tokenizer,
@@ -392,7 +391,7 @@ def check_source(source: Source) -> None:
         raise EnvironmentProblem(f"{source.subject} holds nothing: its files are empty")
 
 
-def refuse_unusable(source: Source, findings: Findings, documents: int, *, tolerates: bool) -> None:
+def refuse_unusable(source: Source, findings: FindingCounts, documents: int, *, tolerates: bool) -> None:
     """Raise ``EnvironmentProblem`` if these conversations gave no document, or else if the template rejects one.
 
     Args:
@@ -448,7 +447,7 @@ def spread_files(source: Source, count: int) -> list[Location]:
 def first_texts(source: Source, path: Location, count: int) -> list[str]:
     """Return the first documents of a file. Of conversations these are the texts of their messages, in lines."""
 
-    def contents(example: Example, found: list[Finding]) -> str:
+    def contents(example: Example, found: list[RecordFinding]) -> str:
         return "" if any(kind == FindingKind.NO_CONVERSATION for kind, _ in found) else "\n".join(contents_of(example))
 
     reader = RecordReader(source.kind, source.selection, is_chat=source.is_chat, render=contents)

@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from elastic_train.data.files.conversations import CHAT_COLUMN, NOTHING, ROLES, looks_like_conversation, messages_of
-from elastic_train.data.findings import Finding, Kind
+from elastic_train.data.findings import FindingKind, RecordFinding
 from elastic_train.data.selection import Selection, listed
 
 Message = dict[str, Any]
@@ -53,6 +53,7 @@ _ROLES = {
 }
 _MARKS = {"weight": 0, "loss_weight": 0, "train": 0, "training": 0, "loss": 0, "loss_mask": 0, "masked": 1}
 """Fields of a message, each with the value that keeps it out of the loss."""
+_TRUTHS = {"0": 0, "0.0": 0, "false": 0, "1": 1, "1.0": 1, "true": 1}
 
 
 class Conversation(NamedTuple):
@@ -126,7 +127,7 @@ def unused_note(selection: Selection, unused: Collection[str]) -> str:
 
 
 def example_of(
-    record: Mapping[str, Any], selection: Selection, found: list[Finding]
+    record: Mapping[str, Any], selection: Selection, found: list[RecordFinding]
 ) -> tuple[Example | None, Collection[str]]:
     """Return what a record teaches, or None if it is empty; and its fields that have no effect.
 
@@ -161,7 +162,7 @@ def _names(record: Mapping[str, Any], filled: Mapping[str, Any], selection: Sele
     return names
 
 
-def _whole(value: Any, found: list[Finding]) -> Example:
+def _whole(value: Any, found: list[RecordFinding]) -> Example:
     """Return the example in a single field."""
     if _is_segments(parts := parsed(value)):
         return Segments([(part["text"], bool(part["label"])) for part in parts], is_literal=True)
@@ -170,15 +171,15 @@ def _whole(value: Any, found: list[Finding]) -> Example:
     except ValueError as error:
         if not isinstance(value, str):
             raise
-        found[:] = [Finding(Kind.NO_CONVERSATION, str(error))]
+        found[:] = [RecordFinding(FindingKind.NO_CONVERSATION, str(error))]
         return Segments([(value, True)])
 
 
 def is_conversation(text: str) -> bool:
     """Return whether a text is the JSON of a valid example."""
-    found: list[Finding] = []
+    found: list[RecordFinding] = []
     _whole(text, found)
-    return all(kind != Kind.NO_CONVERSATION for kind, _ in found)
+    return all(kind != FindingKind.NO_CONVERSATION for kind, _ in found)
 
 
 def _is_segments(value: Any) -> bool:
@@ -191,12 +192,13 @@ def _is_segments(value: Any) -> bool:
     )
 
 
-def _answered(names: list[str], values: list[Any], fields: dict[str, Any], found: list[Finding]) -> Example:
+def _answered(names: list[str], values: list[Any], fields: dict[str, Any], found: list[RecordFinding]) -> Example:
     """Return the example of a question and its answer. Only the answer counts in the loss."""
     *asked, answer = values
-    asked = [value for value in asked if value is not None]
+    if not (asked := [value for value in asked if value is not None]):
+        found.append(RecordFinding(FindingKind.NO_QUESTION, names[0]))
     if ",".join(names) == _COMPLETION and not any(map(_is_messages, values)):
-        return Segments([*((text_of(value), False) for value in asked), (text_of(answer), True)])
+        return Segments([("".join(map(text_of, asked)), False), (text_of(answer), True)])
     if not any(map(_is_messages, asked)):
         asked = ["\n".join(map(text_of, asked))]
     messages: list[Message] = []
@@ -244,7 +246,7 @@ def parsed(value: Any) -> Any:
     return value
 
 
-def _conversation(value: Any, found: list[Finding]) -> Conversation:
+def _conversation(value: Any, found: list[RecordFinding]) -> Conversation:
     messages: list[Message] = []
     trained: list[bool] = []
     for message in messages_of(value, lambda fields: _tidied(fields, found)):
@@ -254,7 +256,7 @@ def _conversation(value: Any, found: list[Finding]) -> Conversation:
         if message["role"] not in ROLES:
             message["role"] = _ROLES.get(message["role"].strip().lower(), message["role"])
         if message["role"] not in ROLES:
-            found.append(Finding(Kind.OTHER_ROLE, message["role"]))
+            found.append(RecordFinding(FindingKind.OTHER_ROLE, message["role"]))
         counts = _take_marks(message)
         continues = is_call and messages and messages[-1]["role"] == "assistant" and trained[-1] == counts
         if continues and message.keys() == {"role", "content", "tool_calls"} and not message["content"]:
@@ -265,7 +267,7 @@ def _conversation(value: Any, found: list[Finding]) -> Conversation:
     return Conversation(messages, trained, {})
 
 
-def _tidied(value: Any, found: list[Finding]) -> Any:
+def _tidied(value: Any, found: list[RecordFinding]) -> Any:
     """Return a message without its empty fields, and with its calls as templates expect them. Nulls within stay."""
     if not isinstance(value, dict):
         return value
@@ -278,7 +280,7 @@ def _tidied(value: Any, found: list[Finding]) -> Any:
     parts = [part for part in content if isinstance(part, dict)] if isinstance(content, list) else []
     if any(part.keys() & {"type", "text"} for part in parts):
         others = {name for part in parts for name, item in part.items() if item is not None} - {"type", "text"}
-        found += [Finding(Kind.UNUSED_MESSAGE_FIELD, f"content.{name}") for name in sorted(others)]
+        found += [RecordFinding(FindingKind.UNUSED_MESSAGE_FIELD, f"content.{name}") for name in sorted(others)]
     elif message.get("role") in ("tool", "function") and not isinstance(content, str):
         message["content"] = text_of(content)
     return message
@@ -295,13 +297,13 @@ def _wrapped(functions: Any) -> Iterator[Any]:
             yield item
 
 
-def _call_in(text: str, found: list[Finding]) -> Message:
+def _call_in(text: str, found: list[RecordFinding]) -> Message:
     """Return the fields of an answer for ShareGPT's call, whose text is JSON, perhaps after a thought."""
     thought, end, call = text.rpartition("</think>")
     calls = list(_wrapped(parsed(call)))
     if calls and all(isinstance(call, dict) and "function" in call for call in calls):
         return {"content": thought + end, "tool_calls": calls}
-    found.append(Finding(Kind.BAD_CALL))
+    found.append(RecordFinding(FindingKind.BAD_CALL))
     return {}
 
 
@@ -309,10 +311,11 @@ def _take_marks(message: Message) -> bool:
     """Return whether a message counts in the loss. A mark that cannot be obeyed, such as a weight of 0.5, stays."""
     counts = is_answer = message["role"] == "assistant"
     for name in _MARKS.keys() & message.keys():
-        if message[name] == _MARKS[name]:
+        mark = _TRUTHS.get(str(message[name]).strip().lower())
+        if mark == _MARKS[name]:
             counts = False
             del message[name]
-        elif is_answer and message[name] == 1 - _MARKS[name]:
+        elif is_answer and mark is not None:
             del message[name]
     return counts
 

@@ -24,14 +24,14 @@ from elastic_train.data.files.conversations import (
 from elastic_train.data.files.formats import TABLES
 from elastic_train.data.files.layouts import Example
 from elastic_train.data.files.text_json_and_csv import Cell, Record, csv_cells, json_cells, read_text
-from elastic_train.data.findings import Count, Finding, Findings, Kind, note_on
+from elastic_train.data.findings import Count, FindingCounts, FindingKind, RecordFinding, note_on
 from elastic_train.data.selection import TEXT_COLUMN, Selection, listed
 from elastic_train.storage.store_path import Location
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
-Render = Callable[[Example, list[Finding]], str | None]
+Render = Callable[[Example, list[RecordFinding]], str | None]
 """Returns the document for an example, or None if it is left out, and adds its findings to the list."""
 
 PEEKED_RECORDS = 16
@@ -126,7 +126,7 @@ def _column(name: str, first: Mapping[str, Any], records: Iterable[Mapping[str, 
     return Column(name, "strings", "" if is_valid else fault_of(value))
 
 
-def notes_on(findings: Findings, selection: Selection, *, is_sample: bool = False) -> list[str]:
+def notes_on(findings: FindingCounts, selection: Selection, *, is_sample: bool = False) -> list[str]:
     """Return all notes on what a ``RecordReader`` has found."""
     unused = [layouts.unused_note(selection, findings.unused)] if findings.unused else []
     return [*findings.notes(is_sample=is_sample), *unused]
@@ -140,7 +140,7 @@ class RecordReader:
         Args:
             render: of conversations. Without it they get the stored form of earlier releases.
         """
-        self.findings = Findings()
+        self.findings = FindingCounts()
         self._kind = kind
         self._selection = selection
         self._is_chat = is_chat
@@ -175,7 +175,7 @@ class RecordReader:
             self.findings.records += len(texts)
             is_named = self._selection.column != TEXT_COLUMN
             if is_named and (count := pc.sum(pc.match_substring_regex(texts, BEGINNING.pattern)).as_py()):
-                self.findings.add_count(Kind.CONVERSATION_AS_TEXT, Count(count, path.name))
+                self.findings.add_count(FindingKind.CONVERSATION_AS_TEXT, Count(count, path.name))
             yield texts, mended
 
     def text(self, record: Mapping[str, Any]) -> str:
@@ -197,7 +197,7 @@ class RecordReader:
         if len(record) > 1:
             self._add_unused(record)
         if column != TEXT_COLUMN and text and BEGINNING.match(text):
-            self.findings.add_count(Kind.CONVERSATION_AS_TEXT, Count(1, ""))
+            self.findings.add_count(FindingKind.CONVERSATION_AS_TEXT, Count(1, ""))
         return text or ""
 
     def conversation(self, name: str, record: Mapping[str, Any]) -> str | None:
@@ -211,12 +211,12 @@ class RecordReader:
                 raise ValueError(self._selection.lacks_column("field", record))
             value = record[self._selection.column]
             return None if value is None or (value in NOTHING and self._kind != "hub") else stored_form(value)
-        found: list[Finding] = []
+        found: list[RecordFinding] = []
         self.findings.records += 1
         example, unused = layouts.example_of(record, self._selection, found)
         self.findings.add_unused(unused)
         if example is None:
-            found.append(Finding(Kind.NO_ANSWER))
+            found.append(RecordFinding(FindingKind.NO_ANSWER))
         document = None if example is None else self._render(example, found)
         self.findings.add(name, found)
         return document
@@ -236,7 +236,7 @@ class RecordReader:
             if self._render is None:
                 raise
             document = ""
-            self.findings.add(name, [Finding(Kind.REJECTED, str(error))])
+            self.findings.add(name, [RecordFinding(FindingKind.REJECTED, str(error))])
         new = islice(self.findings.counts.items(), kinds, None)
         notes = {f"{self._selection.key} {kind}": note_on(kind, "some records", count) for kind, count in new}
         if len(self.findings.unused) > unused:

@@ -28,7 +28,7 @@ from elastic_train.data.files.folder_listing import DataFile, join_path, single_
 from elastic_train.data.files.formats import is_plain
 from elastic_train.data.files.ranges import location_of, map_in_parallel, report_waits
 from elastic_train.data.files.text_json_and_csv import spans_lines
-from elastic_train.data.findings import Findings
+from elastic_train.data.findings import FindingCounts
 from elastic_train.data.host_cache.folder import Progress, cache_folder, explain_cache_errors, hold_lock
 from elastic_train.data.run_data import pin_source
 from elastic_train.data.sources import SMALL_BYTES, Source, find_files, find_source, name_bad_encodings, refuse_unusable
@@ -63,7 +63,7 @@ class Prepared:
     documents: int
     mended: int
     """Characters that UTF-8 cannot hold and that were replaced."""
-    findings: Findings
+    findings: FindingCounts
 
 
 def ensure_prepared(source: Source, progress: Progress) -> Prepared:
@@ -84,7 +84,7 @@ def ensure_prepared(source: Source, progress: Progress) -> Prepared:
         files=tuple(join_path(source.path, name) for name in index["files"]),
         documents=index["documents"],
         mended=index["mended"],
-        findings=Findings.from_json(index["findings"]),
+        findings=FindingCounts.from_json(index["findings"]),
     )
 
 
@@ -129,9 +129,9 @@ class _Preparation:
             check_files(self._source)
         finished = [result for result in results if result is not None]
         documents = sum(result["documents"] for result in finished)
-        findings = Findings()
+        findings = FindingCounts()
         for result in finished:
-            findings.merge(Findings.from_json(result["findings"]))
+            findings.merge(FindingCounts.from_json(result["findings"]))
         is_small = sum(result["text_bytes"] for result in finished) <= SMALL_BYTES
         refuse_unusable(self._source, findings, documents, tolerates=not is_small)
         if not documents:

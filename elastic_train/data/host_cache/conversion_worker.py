@@ -59,7 +59,7 @@ class Converted:
     mended: int
     """Characters, or in tables texts, that no UTF-8 can hold and that were replaced."""
     findings: dict[str, Any]
-    """From ``Findings.to_json``."""
+    """From ``FindingCounts.to_json``."""
 
 
 def convert(source: Source, part: ConversionPart, target: Path) -> Converted:

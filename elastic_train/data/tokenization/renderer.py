@@ -18,7 +18,7 @@ from itertools import groupby
 from typing import NamedTuple
 
 from elastic_train.data.files.layouts import Conversation, Example, Message, Segments
-from elastic_train.data.findings import Finding, Kind
+from elastic_train.data.findings import FindingKind, RecordFinding
 from elastic_train.data.tokenization.chat_template import REASONING, Answer
 from elastic_train.data.tokenization.rendered import Rendered, Span
 from elastic_train.data.tokenization.template_habits import TemplateHabits
@@ -68,7 +68,7 @@ class _Part(NamedTuple):
 class _Verdict(NamedTuple):
     """What a template does with the conversations of one outline."""
 
-    findings: tuple[Finding, ...] = ()
+    findings: tuple[RecordFinding, ...] = ()
     hollow: frozenset[int] = frozenset()
     """The messages whose calls it drops, or all of whose parts. In the loss they would teach to say nothing."""
     without_words: frozenset[int] = frozenset()
@@ -89,32 +89,32 @@ class Renderer:
         """The tokens that training teaches to end an answer with."""
         return (self._end_token,) if self._habits is None else self._habits.stop_tokens
 
-    def render(self, example: Example, found: list[Finding]) -> str | None:
+    def render(self, example: Example, found: list[RecordFinding]) -> str | None:
         """Return the document for an example; None if it is left out. ``found`` gets what is surprising, or why."""
         try:
             rendered = self._segments(example, found) if isinstance(example, Segments) else self._chat(example, found)
         except ValueError as error:
-            found[:] = [Finding(Kind.REJECTED, str(error))]
+            found[:] = [RecordFinding(FindingKind.REJECTED, str(error))]
             return None
         if not rendered.spans:
-            found.append(Finding(Kind.NO_ANSWER))
+            found.append(RecordFinding(FindingKind.NO_ANSWER))
         return rendered.document() if rendered.spans else None
 
-    def _segments(self, segments: Segments, found: list[Finding]) -> Rendered:
+    def _segments(self, segments: Segments, found: list[RecordFinding]) -> Rendered:
         text, spans = "", list[Span]()
         for part, counts in segments.parts:
             spans += [Span(len(text), len(text) + len(part))] * (counts and bool(part))
             text += part
         if segments.is_literal:
             if spans and not text[: spans[-1].end].rstrip().endswith(self.stop_tokens):
-                found.append(Finding(Kind.NO_STOP))
+                found.append(RecordFinding(FindingKind.NO_STOP))
             return Rendered(text, spans)
         if self._habits is not None and len(segments.parts) > 1:
-            found.append(Finding(Kind.WITHOUT_TEMPLATE))
+            found.append(RecordFinding(FindingKind.WITHOUT_TEMPLATE))
         has_begin = self._begin_token is not None and text.startswith(self._begin_token)
         return Rendered(text, spans, add_bos=not has_begin, add_eos=not text.endswith(self._end_token))
 
-    def _chat(self, conversation: Conversation, found: list[Finding]) -> Rendered:
+    def _chat(self, conversation: Conversation, found: list[RecordFinding]) -> Rendered:
         if self._habits is None:
             raise ValueError("a conversation needs a chat template, but the tokenizer has none")
         outlines, variables = tuple(map(_Outline.of, conversation.messages)), conversation.variables
@@ -130,35 +130,35 @@ class Renderer:
         trained = [counts and number + shift not in verdict.hollow for number, counts in enumerate(trained)]
         found += self._check_words(text, conversation, verdict)
         if any(counts and not any(outlines[number + shift][1:]) for number, counts in enumerate(trained)):
-            found.append(Finding(Kind.EMPTY_ANSWER))
+            found.append(RecordFinding(FindingKind.EMPTY_ANSWER))
         if not all(counts for counts, message in zip(trained, messages, strict=True) if message["role"] == "assistant"):
             owners = _owners(answers, messages)
             answers = [answer for answer, of in zip(answers, owners, strict=True) if all(trained[one] for one in of)]
         return self._with_stops(text, answers, messages, found)
 
-    def _unused(self, conversation: Conversation) -> Iterator[Finding]:
+    def _unused(self, conversation: Conversation) -> Iterator[RecordFinding]:
         """Yield the fields that the template does not mention."""
         for message in conversation.messages:
             for name in message.keys() - _USUAL_FIELDS - self._template_words:
-                yield Finding(Kind.UNUSED_MESSAGE_FIELD, name)
+                yield RecordFinding(FindingKind.UNUSED_MESSAGE_FIELD, name)
         for name in conversation.variables.keys() - self._template_words:
-            yield Finding(Kind.NOT_PRINTED, name)
+            yield RecordFinding(FindingKind.NOT_PRINTED, name)
 
-    def _check_words(self, text: str, conversation: Conversation, verdict: _Verdict) -> Iterator[Finding]:
+    def _check_words(self, text: str, conversation: Conversation, verdict: _Verdict) -> Iterator[RecordFinding]:
         """Yield what depends on the texts themselves, and so does not show in an outline."""
         offset = 0
         for number, message in enumerate(conversation.messages):
             words = message["content"].rpartition(_THOUGHT_END)[2].strip()
-            yield from (Finding(Kind.STOP_IN_TEXT, token) for token in self.stop_tokens if token in words)
+            yield from (RecordFinding(FindingKind.STOP_IN_TEXT, token) for token in self.stop_tokens if token in words)
             if (at := text.find(words, offset)) >= 0:
                 offset = at
             elif number not in verdict.without_words:
                 escaped = (json.dumps(words, ensure_ascii=False)[1:-1], json.dumps(words)[1:-1])
                 if not any(form in text for form in (*escaped, words)):
-                    yield Finding(Kind.CHANGED)
+                    yield RecordFinding(FindingKind.CHANGED)
 
     def _with_stops(
-        self, text: str, answers: Sequence[Answer], messages: Sequence[Message], found: list[Finding]
+        self, text: str, answers: Sequence[Answer], messages: Sequence[Message], found: list[RecordFinding]
     ) -> Rendered:
         """Let each answer end with a stop token, if one follows it or it is the last."""
         assert self._habits is not None
@@ -176,9 +176,9 @@ class Renderer:
                     token = self._habits.closing_token(after_call="tool_calls" in last)
                     # What follows the last answer counts in no loss.
                     text, end = text[:end] + token, end + len(token)
-                    found.append(Finding(Kind.STOP_ADDED, token))
+                    found.append(RecordFinding(FindingKind.STOP_ADDED, token))
                 else:
-                    found.append(Finding(Kind.NO_STOP))
+                    found.append(RecordFinding(FindingKind.NO_STOP))
             spans += [*before, Span(start, end)]
         return Rendered(text, spans)
 
@@ -197,14 +197,22 @@ class Renderer:
         for word in _WORD.finditer(text):
             part = parts[int(word[0][2:-2])]
             in_loss[part] = in_loss.get(part, False) or bisect_right(borders, word.start()) % 2 == 1
-        findings: list[Finding] = []
+        findings: list[RecordFinding] = []
         for part in parts:
             role = "" if part.message is None else outlines[part.message].role
             if part not in in_loss:
                 name = f"messages of the role {role}" if part.name == "words" else part.name
-                findings.append(Finding(Kind.CALLS_NOT_PRINTED) if name == "calls" else Finding(Kind.NOT_PRINTED, name))
+                findings.append(
+                    RecordFinding(FindingKind.CALLS_NOT_PRINTED)
+                    if name == "calls"
+                    else RecordFinding(FindingKind.NOT_PRINTED, name)
+                )
             elif part.name in ("words", "calls") and in_loss[part] != (role == "assistant"):
-                findings.append(Finding(Kind.OTHERS_IN_LOSS if in_loss[part] else Kind.ANSWER_OUTSIDE_LOSS, role))
+                findings.append(
+                    RecordFinding(
+                        FindingKind.OTHERS_IN_LOSS if in_loss[part] else FindingKind.ANSWER_OUTSIDE_LOSS, role
+                    )
+                )
         missing = [part for part in parts if part not in in_loss]
         without_calls, without_words = (
             frozenset(part.message for part in missing if part.name == name and part.message is not None)

@@ -13,7 +13,7 @@ from os.path import commonprefix
 from typing import Any, NamedTuple
 
 from elastic_train.data.files.layouts import Conversation, Message, parsed, text_of
-from elastic_train.data.findings import Finding, Kind
+from elastic_train.data.findings import FindingKind, RecordFinding
 from elastic_train.data.tokenization.chat_template import ANSWER, QUESTION, Answer, ChatTemplate
 from elastic_train.data.tokenization.rendered import Span
 
@@ -55,14 +55,14 @@ class TemplateHabits:
         self._end_token = named_tokens["eos_token"]
         self._special_tokens = sorted({*special_tokens, self._end_token}, key=len, reverse=True)
 
-    def adapted(self, conversation: Conversation, found: list[Finding]) -> Conversation:
+    def adapted(self, conversation: Conversation, found: list[RecordFinding]) -> Conversation:
         """Return a conversation in the form in which the template prints the most of it."""
         messages, trained, variables = conversation
         if [message["role"] for message in messages[:2]] == ["system", "user"] and self._drops_system:
             system, user, *rest = messages
             content = "\n\n".join(filter(None, (system["content"], user["content"])))
             messages, trained = [{**user, "content": content}, *rest], trained[1:]
-            found.append(Finding(Kind.SYSTEM_MERGED))
+            found.append(RecordFinding(FindingKind.SYSTEM_MERGED))
         if any("tool_calls" in message for message in messages):
             messages = _with_calls_in(self._call_form, messages, found)
         return Conversation(messages, trained, variables)
@@ -183,7 +183,7 @@ class TemplateHabits:
         return [*before, Span(start, cut), *([Span(after, end)] if after >= 0 else [])]
 
 
-def _with_calls_in(form: _CallForm, messages: Sequence[Message], found: list[Finding]) -> list[Message]:
+def _with_calls_in(form: _CallForm, messages: Sequence[Message], found: list[RecordFinding]) -> list[Message]:
     """Return messages whose calls have a form. Results that name no call belong to the open calls in their order."""
     adapted: list[Message] = []
     open_calls: list[Message] = []
@@ -212,12 +212,12 @@ def _has_function(call: Any) -> bool:
     return isinstance(call, dict) and isinstance(call.get("function"), dict)
 
 
-def _call_in(form: _CallForm, call: Any, found: list[Finding]) -> Any:
+def _call_in(form: _CallForm, call: Any, found: list[RecordFinding]) -> Any:
     if not _has_function(call):
-        found.append(Finding(Kind.BAD_CALL))
+        found.append(RecordFinding(FindingKind.BAD_CALL))
         return call
     arguments = call["function"].get("arguments") or {}
     if not isinstance(parsed(arguments), dict):
-        found.append(Finding(Kind.BAD_CALL))
+        found.append(RecordFinding(FindingKind.BAD_CALL))
     arguments = text_of(arguments) if form.arguments_as_text else parsed(arguments)
     return {**call, "function": {**call["function"], "arguments": arguments}}

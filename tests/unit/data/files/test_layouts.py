@@ -150,7 +150,7 @@ def test_nulls_in_arguments_stay_unless_a_table_has_added_them(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "mark", [{"weight": 0}, {"train": False}, {"training": False}, {"loss": False}, {"masked": True}]
+    "mark", [{"weight": 0}, {"weight": "0"}, {"train": False}, {"training": False}, {"loss": False}, {"masked": True}]
 )
 def test_a_mark_keeps_an_answer_out_of_the_loss(tmp_path, mark):
     config = chat_config(
@@ -172,6 +172,7 @@ def test_a_mark_keeps_an_answer_out_of_the_loss(tmp_path, mark):
         ({"messages": [user("Q"), assistant("A")], "label": False}, "text", "if some answers are marked as bad"),
         ({"messages": [{"role": "system", "content": "T"}, assistant("A")], "system": "S"}, "text", "the field system"),
         ({"prompt": "Q", "completion": "A", "system": "S"}, "text", "the field system of its records"),
+        ({"instruction": "", "output": "A"}, "text", "1 of 1 records have an empty instruction"),
         ({"prompt": "Q", "completion": "A"}, "completion", 'dataset_column = "prompt,completion"'),
         ({"prompt": [user("Q")], "completion": [assistant("A")]}, "completion", '_column = "prompt,completion"'),
         ({"instruction": "Q", "output": "A", "text": "Q A"}, "text", 'dataset_column = "instruction,input,output"'),

@@ -9,7 +9,7 @@ import pytest
 from transformers.utils.chat_template_utils import render_jinja_template
 
 from elastic_train.data.files.layouts import example_of
-from elastic_train.data.findings import Kind
+from elastic_train.data.findings import FindingKind
 from elastic_train.data.selection import Selection
 from elastic_train.data.tokenization.rendered import Rendered
 from elastic_train.data.tokenization.renderer import Renderer
@@ -58,21 +58,21 @@ TAGS_WITHOUT_END = each(
             PLAIN,
             TOOL_USE,
             "<turn>user:Q<end><turn>assistant:<end><turn>tool:R<end><turn>assistant:«A<end>»",
-            {Kind.CALLS_NOT_PRINTED},
+            {FindingKind.CALLS_NOT_PRINTED},
             id="dropped calls teach no empty answer",
         ),
         pytest.param(
             BY_NEXT_ROLE,
             [user("Q"), assistant("A"), user("P"), assistant("B")],
             "<user>Q<assistant>«A<user>»P<assistant>«B<user>»",
-            {Kind.STOP_ADDED},
+            {FindingKind.STOP_ADDED},
             id="the last answer gets the next role's token",
         ),
         pytest.param(
             each("{{ m.role }}: {{ m.content + '\n' }}"),
             [user("Q"), assistant("A"), user("P"), assistant("B")],
             "user: Q\nassistant: «A\n»user: P\nassistant: «B\n<end>»",
-            {Kind.STOP_ADDED, Kind.NO_STOP},
+            {FindingKind.STOP_ADDED, FindingKind.NO_STOP},
             id="without special tokens it gets the end token",
         ),
         pytest.param(
@@ -82,14 +82,14 @@ TAGS_WITHOUT_END = each(
             RESULT_WITHIN,
             TOOL_USE,
             '<turn>user:Q<end><turn>assistant:«call {"at": 1} gave »R<end><turn>assistant:«A<end>»',
-            {Kind.NO_STOP},
+            {FindingKind.NO_STOP},
             id="a result within the turn",
         ),
         pytest.param(
             each("{{ raise_exception('no') if m.role == 'system' }}") + PLAIN,
             [SYSTEM, user("Q"), assistant("A")],
             "<turn>user:S\n\nQ<end><turn>assistant:«A<end>»",
-            {Kind.SYSTEM_MERGED},
+            {FindingKind.SYSTEM_MERGED},
             id="no system role",
         ),
         pytest.param(
@@ -103,7 +103,7 @@ TAGS_WITHOUT_END = each(
             WITH_TOOLS,
             [user("Q"), call("at=1")],
             '<turn>user:Q<end><turn>assistant:«weather "at=1"<end>»',
-            {Kind.BAD_CALL},
+            {FindingKind.BAD_CALL},
             id="arguments are no JSON",
         ),
         pytest.param(
@@ -117,45 +117,45 @@ TAGS_WITHOUT_END = each(
             PLAIN.replace("m.content", "m.content[:12]"),
             [user("0123456789abcdef"), assistant("A")],
             "<turn>user:0123456789ab<end><turn>assistant:«A<end>»",
-            {Kind.CHANGED},
+            {FindingKind.CHANGED},
             id="content is cut",
         ),
         pytest.param(
             PLAIN.replace("m.content", "m.content if m.role != 'user'"),
             [user("assistant"), assistant("A")],
             "<turn>user:<end><turn>assistant:«A<end>»",
-            {Kind.NOT_PRINTED},
+            {FindingKind.NOT_PRINTED},
             id="a dropped question that the text has elsewhere",
         ),
         pytest.param(
             PLAIN,
             [user("Q"), assistant("A", reasoning_content="T")],
             "<turn>user:Q<end><turn>assistant:«A<end>»",
-            {Kind.NOT_PRINTED},
+            {FindingKind.NOT_PRINTED},
             id="dropped reasoning",
         ),
         pytest.param(
             each("{% generation %}{{ m.content }}<end>{% endgeneration %}"),
             [user("Q"), assistant("A")],
             "«Q<end>»«A<end>»",
-            {Kind.OTHERS_IN_LOSS},
+            {FindingKind.OTHERS_IN_LOSS},
             id="tags around the question",
         ),
         pytest.param(
             each("{{ m.content }}{% if m.role == 'assistant' %}{% generation %}<end>{% endgeneration %}{% endif %}"),
             [user("Q"), assistant("A")],
             "QA«<end>»",
-            {Kind.ANSWER_OUTSIDE_LOSS},
+            {FindingKind.ANSWER_OUTSIDE_LOSS},
             id="tags beside the answer",
         ),
         pytest.param(
             PLAIN,
             [user("Q<end>"), assistant("")],
             "<turn>user:Q<end><end><turn>assistant:«<end>»",
-            {Kind.STOP_IN_TEXT, Kind.EMPTY_ANSWER},
+            {FindingKind.STOP_IN_TEXT, FindingKind.EMPTY_ANSWER},
             id="faults of the data",
         ),
-        pytest.param(PLAIN, [user("Q"), assistant("A", weight=0)], None, {Kind.NO_ANSWER}, id="nothing counts"),
+        pytest.param(PLAIN, [user("Q"), assistant("A", weight=0)], None, {FindingKind.NO_ANSWER}, id="nothing counts"),
     ],
 )
 def test_a_fault_is_put_right_or_named(template, messages, right, kinds):
@@ -166,8 +166,8 @@ def test_a_record_gives_the_template_its_variables_and_hears_of_unknown_ones():
     template, messages = "{{ mood }}" + PLAIN, [assistant("A")]
 
     assert marked(template, messages, chat_template_kwargs={"mood": "M"}) == ("M<turn>assistant:«A<end>»", set())
-    assert marked(template, messages, chat_template_kwargs={"tone": "T"})[1] == {Kind.NOT_PRINTED}
-    assert marked("{% if tools %}{% endif %}" + PLAIN, messages, tools=[{"name": "a"}])[1] == {Kind.NOT_PRINTED}
+    assert marked(template, messages, chat_template_kwargs={"tone": "T"})[1] == {FindingKind.NOT_PRINTED}
+    assert marked("{% if tools %}{% endif %}" + PLAIN, messages, tools=[{"name": "a"}])[1] == {FindingKind.NOT_PRINTED}
 
 
 FOLDER = Path(sys.prefix, "trl", "trl", "chat_templates")
@@ -202,7 +202,7 @@ def test_a_published_template_trains_the_assistants_words_and_its_stop_or_says_w
     rendered, kinds = render(renderer, talk, system="Saffron")
 
     loss = "".join(parts_in_loss(rendered))
-    assert kinds <= {Kind.SYSTEM_MERGED, Kind.STOP_ADDED}
+    assert kinds <= {FindingKind.SYSTEM_MERGED, FindingKind.STOP_ADDED}
     assert all(word in rendered.text for word in ("Saffron", "Quince", "Apple", "Pear"))
     assert re.findall("Saffron|Quince|Apple|Pear|Banana", loss) == ["Banana"]
     assert loss.endswith(renderer.stop_tokens)
@@ -213,15 +213,19 @@ def test_a_published_template_trains_the_assistants_words_and_its_stop_or_says_w
     )
 
     if rendered is None:
-        assert kinds == {Kind.REJECTED}
+        assert kinds == {FindingKind.REJECTED}
         assert "'tool'" not in source.replace('"', "'")
         return
     loss = "".join(parts_in_loss(rendered))
     assert not re.search(r"Quince|Rain|lighthouse|\\\"town|{'town", loss)
-    assert ("Oslo" in loss) != (Kind.CALLS_NOT_PRINTED in kinds)
-    assert ("lighthouse" in rendered.text and "Rain" in rendered.text) != (Kind.NOT_PRINTED in kinds)
-    assert sum(map(loss.count, renderer.stop_tokens)) == 1 + ("Oslo" in loss) - (Kind.NO_STOP in kinds)
-    assert Kind.NO_STOP not in kinds or name in ("deepseek_r1_distill", "deepseek_r1_distill_v2", "deepseekv3_v3")
+    assert ("Oslo" in loss) != (FindingKind.CALLS_NOT_PRINTED in kinds)
+    assert ("lighthouse" in rendered.text and "Rain" in rendered.text) != (FindingKind.NOT_PRINTED in kinds)
+    assert sum(map(loss.count, renderer.stop_tokens)) == 1 + ("Oslo" in loss) - (FindingKind.NO_STOP in kinds)
+    assert FindingKind.NO_STOP not in kinds or name in (
+        "deepseek_r1_distill",
+        "deepseek_r1_distill_v2",
+        "deepseekv3_v3",
+    )
 
 
 @pytest.mark.parametrize("name", ["llama3_1", "qwen3", "gptoss", "gemma4", "glm4moe", "mistral_nemo", "smollm3"])
