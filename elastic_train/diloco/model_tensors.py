@@ -16,6 +16,9 @@ from torch import nn
 
 from elastic_train.tensors.shards import local
 
+CARRIED = "carried/"
+"""Begins the keys in ``optimizer.state`` of the numbers that a user's optimizer keeps elsewhere during a step."""
+
 NamedTensors = list[tuple[str, torch.Tensor]]
 TensorLayout = tuple[tuple[str, tuple[int, ...], str], ...]
 """Names, local shapes and types, in order: the same on the same rank of every replica."""

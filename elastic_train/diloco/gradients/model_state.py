@@ -17,7 +17,7 @@ import torch
 from torch import nn
 
 from elastic_train.diloco.frozen import FrozenParameters
-from elastic_train.diloco.model_tensors import persistent_buffers
+from elastic_train.diloco.model_tensors import CARRIED, persistent_buffers
 from elastic_train.tensors.hashes import combine, hash_tensors
 from elastic_train.tensors.shards import StateMismatch, load_optimizer, load_tensors, local
 
@@ -91,7 +91,7 @@ class ModelState:
         }
 
     def hash(self) -> int:
-        return self._with_frozen(hash_tensors(self.tensors()))
+        return self._with_frozen(hash_tensors(self._compared()))
 
     def weights_hash(self) -> int:
         return self._with_frozen(hash_tensors(self.weights()))
@@ -102,7 +102,7 @@ class ModelState:
 
     def norm(self) -> float:
         """Return the Euclidean norm of the weights and moments. It differs in its last bits between devices."""
-        tensors = (tensor for tensor in self.tensors().values() if tensor.is_floating_point())
+        tensors = (tensor for tensor in self._compared().values() if tensor.is_floating_point())
         # All are queued before an accelerator is waited for.
         norms = [
             torch.linalg.vector_norm(tensor, dtype=torch.promote_types(tensor.dtype, torch.float32))
@@ -148,6 +148,10 @@ class ModelState:
     def drop_gradients(self, piece: Piece = WHOLE) -> None:
         for index in self._indices(piece):
             self.parameters[index].grad = None
+
+    def _compared(self) -> dict[str, torch.Tensor]:
+        """A carried number may be a replica's own, such as the time of a step. One that matters shows in the others."""
+        return {name: tensor for name, tensor in self.tensors().items() if f":{CARRIED}" not in name}
 
     def _with_frozen(self, own_hash: int) -> int:
         return combine([own_hash, self.frozen.rehash()]) if self.frozen else own_hash

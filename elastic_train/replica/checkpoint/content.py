@@ -34,7 +34,13 @@ from elastic_train.config import ConfigError, DilocoConfig, RunConfig
 from elastic_train.config.engines import OuterStateKind
 from elastic_train.data.position import POSITIONS, PositionTable
 from elastic_train.diloco.engine import OuterSync
-from elastic_train.diloco.model_tensors import frozen_parameters, persistent_buffers, synced_tensors, trained_tensors
+from elastic_train.diloco.model_tensors import (
+    CARRIED,
+    frozen_parameters,
+    persistent_buffers,
+    synced_tensors,
+    trained_tensors,
+)
 from elastic_train.diloco.outer_state import FlatFragment, split
 from elastic_train.diloco.recent_syncs import RecentSyncs
 from elastic_train.diloco.replica_group import ReplicaGroup
@@ -42,7 +48,7 @@ from elastic_train.diloco.snapshot_publisher import OUTER
 from elastic_train.replica.checkpoint.host_copies import HostCopies, SnapshotPosition
 from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.replica.checkpoint.tensor_files import tensor_reader
-from elastic_train.replica.own_code.optimizer_numbers import CARRIED, IN_GROUP
+from elastic_train.replica.own_code.optimizer_numbers import IN_GROUP
 from elastic_train.replica.titan.lr_schedule import set_lr_step
 from elastic_train.replica.titan.muon import Muon
 from elastic_train.replica.training_state import TrainingState

@@ -32,7 +32,7 @@ class Findings(NamedTuple):
     code: bytes
     notes: list[str]
     is_trained: bool = False
-    """Whether the function of the user's model loads weights, or freezes some."""
+    """Whether the function of the user's model loads weights, or freezes most."""
 
 
 def inspected(loaded: Loaded, *, resumes: bool = False, code: bytes = b"") -> Loaded:

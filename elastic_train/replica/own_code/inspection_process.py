@@ -32,7 +32,7 @@ from elastic_train.config.model.schema import MOST_POSITIONS, TRANSFORMERS, shap
 from elastic_train.config.section import is_function
 from elastic_train.data.host_cache.corpus import tokenizer_folder
 from elastic_train.data.tokenization.tokenizer import conversion_advice, export_tokenizer, other_splitting
-from elastic_train.diloco.model_tensors import frozen_parameters, synced_tensors
+from elastic_train.diloco.model_tensors import frozen_parameters, persistent_buffers, synced_tensors
 from elastic_train.helper_process import Parent
 from elastic_train.replica.own_code import archive
 from elastic_train.replica.own_code.functions import functions_of, import_function
@@ -63,10 +63,8 @@ def inspect(config: RunConfig, resumes: bool, folders: Sequence[str] = ()) -> Fi
     known = {name.partition(".")[0] for name in sys.modules}
     # Last, so that no file there hides a library.
     sys.path += [folder for folder in folders if folder not in sys.path]
-    with _recording_calls() as calls:
-        sizes, more_notes = _try_functions(config, sizes, resumes)
+    sizes, more_notes, is_trained = _try_functions(config, sizes, resumes)
     notes += more_notes
-    is_trained = is_function(config.model.name) and bool(sizes["n_frozen_parameters"] or calls & _WEIGHT_LOADERS)
     if is_function(config.model.name):
         notes += _try_passes(config, sizes, resumes)
     code = archive.pack({name.partition(".")[0] for name in [*sys.modules]} - known)
@@ -84,19 +82,24 @@ def _recording_calls() -> Iterator[set[str]]:
         sys.setprofile(before)
 
 
-def _try_functions(config: RunConfig, sizes: dict[str, Any], resumes: bool) -> tuple[dict[str, Any], list[str]]:
-    """Return the model's sizes, which are known or which its function gives, and notes."""
-    notes = []
+def _try_functions(config: RunConfig, sizes: dict[str, Any], resumes: bool) -> tuple[dict[str, Any], list[str], bool]:
+    """Return the model's sizes, which are known or which its function gives, notes, and ``Findings.is_trained``."""
+    notes, is_trained = [], False
     for key, name in functions_of(config).items():
         with _blaming(config, key):
             function = import_function(key, name)
             if key == "model.name":
-                sizes = _sizes(empty_module(config.model), config.model)
+                with _recording_calls() as calls:
+                    module = empty_module(config.model)
+                sizes = _sizes(module, config.model)
+                # A new model may have some frozen parameters too, such as a table of positions.
+                is_mostly_frozen = 2 * (sizes["n_frozen_parameters"] or 0) > sizes["n_parameters"]
+                is_trained = is_mostly_frozen or bool(calls & _WEIGHT_LOADERS)
             elif key == "training.loss":
                 notes += _try_loss(function, config, sizes.get("vocab_size") or shape_of(config.model).vocabulary)
             else:
                 notes += _refuse_lost_state(config, key, _try_optimizer(function, config), resumes)
-    return sizes, notes
+    return sizes, notes, is_trained
 
 
 @contextmanager
@@ -202,7 +205,7 @@ def _sizes(module: nn.Module, model: ModelConfig) -> dict[str, Any]:
     embeddings = (part.weight for part in module.modules() if isinstance(part, nn.Embedding))
     widest = max([*embeddings] or parameters.values(), key=torch.numel)
     return {
-        "n_layers": max(1, len([*layer_list(module).children()])),
+        "n_layers": max(1, len([*layer_list(module, model).children()])),
         "dim": widest.shape[-1],
         "vocab_size": model.vocab_size,
         "tie_embeddings": len(parameters) < len([*module.named_parameters(remove_duplicate=False)]),
@@ -228,7 +231,6 @@ def _try_passes(config: RunConfig, sizes: dict[str, Any], resumes: bool) -> list
         with _blaming(config, "model.name"), torch.no_grad():
             module = new_module(model, seed=0)
             sees_later_tokens = _sees_later_tokens(module, model, tokens)
-            lost = _lost_model_state(module, model, tokens) if is_own else ""
     except ConfigError as error:
         if not is_own:
             from_transformers.refuse_bidirectional(empty_module(model))
@@ -246,6 +248,10 @@ def _try_passes(config: RunConfig, sizes: dict[str, Any], resumes: bool) -> list
             f"the logits of {setting_text(config, 'model.name')} depend on later tokens, which they are to predict: "
             f"{'give it a causal mask' if is_own else 'use a causal language model'}"
         )
+    lost = ""
+    # In training it may need what only a run has, such as gradients or a process group.
+    with suppress(Exception), torch.no_grad():
+        lost = _lost_model_state(module, model, tokens) if is_own else ""
     return _refuse_lost_state(config, "model.name", lost, resumes)
 
 
@@ -275,15 +281,17 @@ def _lost_model_state(module: nn.Module, model: ModelConfig, tokens: torch.Tenso
         load_tensors(synced_tensors(fresh), weights)
         return fresh
 
+    # A pass under FSDP gets copies of the parameters, so what it writes to them is lost at once.
+    weights = export_tensors(module.named_parameters())
     predict(module, tokens.flip(1))
-    weights = export_tensors(synced_tensors(module))
+    weights |= export_tensors(persistent_buffers(module))
     found = predict(restarted(), tokens)
     # Two new modules differ if they draw random numbers that are not torch's. That is no state.
     if _is_close(predict(module, tokens), found) or not _is_close(predict(restarted(), tokens), found):
         return ""
     return (
-        "changes something in training that is neither a parameter nor a persistent buffer, and predicts otherwise "
-        "without it: keep counters and statistics in persistent floating-point buffers"
+        "changes something in forward that is no persistent buffer, and predicts otherwise without it: keep counters "
+        "and statistics in persistent floating-point buffers"
     )
 
 
@@ -317,6 +325,7 @@ def _try_loss(function: Any, config: RunConfig, vocabulary: int) -> list[str]:
 
 def _try_optimizer(function: Any, config: RunConfig) -> str:
     """Return what is wrong if a new optimizer with the state that a peer sends goes on otherwise than the peer's."""
+    draws = []
 
     def build(weights: torch.Tensor) -> tuple[nn.Parameter, torch.optim.Optimizer]:
         parameter = nn.Parameter(weights.detach().clone())
@@ -339,12 +348,7 @@ def _try_optimizer(function: Any, config: RunConfig) -> str:
                 parameter.grad = 1 + torch.randn_like(parameter)
                 generator_state = torch.get_rng_state()
                 optimizer.step()
-                has_drawn = not torch.equal(generator_state, torch.get_rng_state())
-            if has_drawn and config.diloco.traits.averages_gradients:
-                raise ValueError(
-                    "it draws random numbers, so replicas that average gradients would drift apart: set "
-                    'diloco.averaging = "updates", without diloco.gradient_steps'
-                )
+                draws.append(not torch.equal(generator_state, torch.get_rng_state()))
         return parameter.detach() - before
 
     def restarted() -> torch.Tensor:
@@ -359,10 +363,20 @@ def _try_optimizer(function: Any, config: RunConfig) -> str:
             raise ValueError(
                 f'peers cannot send its state "{key}": make it a number, or a tensor with the shape of its parameter'
             )
-    train(parameter, optimizer, range(1, _TRIED_STEPS))
-    weights, (state,) = parameter.detach().clone(), export_optimizer(optimizer)
-    sent = [{key: value for key, value in state.items() if isinstance(value, torch.Tensor)}]
-    expected = train(parameter, optimizer, range(_TRIED_STEPS, 2 * _TRIED_STEPS))
+    expected = None
+    # A later step may need what only a run has, such as sharded parameters.
+    with suppress(Exception):
+        train(parameter, optimizer, range(1, _TRIED_STEPS))
+        weights, (state,) = parameter.detach().clone(), export_optimizer(optimizer)
+        sent = [{key: value for key, value in state.items() if isinstance(value, torch.Tensor)}]
+        expected = train(parameter, optimizer, range(_TRIED_STEPS, 2 * _TRIED_STEPS))
+    if any(draws) and config.diloco.traits.averages_gradients:
+        raise ValueError(
+            "it draws random numbers, so replicas that average gradients would drift apart: set diloco.averaging = "
+            '"updates", without diloco.gradient_steps'
+        )
+    if expected is None:
+        return ""
     # A new optimizer may fail for lack of what the first one had. Two differ if they draw other numbers than torch's.
     with suppress(AttributeError, LookupError, TypeError, StateMismatch):
         found = restarted()

@@ -4,6 +4,8 @@ Many count their steps in their groups, in an attribute, or as an ``int`` in a p
 carry only the tensors of ``optimizer.state``. So between two steps these numbers are scalar tensors there, and during a
 step they are back in their places. Each parameter has its own copy, because a joiner gets its parameters in pieces that
 are of different steps, and steps each piece by itself.
+
+Their keys are ``carried/<place>/<name>``. The place of a number that was a tensor ends in ``_tensor``.
 """
 
 from __future__ import annotations
@@ -13,10 +15,9 @@ from typing import Any
 
 import torch
 
+from elastic_train.diloco.model_tensors import CARRIED
 from elastic_train.tensors.shards import local
 
-CARRIED = "carried/"
-"""Begins the keys of these tensors: ``carried/<place>/<name>``. The place of a tensor ends in ``_tensor``."""
 IN_GROUP = f"{CARRIED}group/"
 
 _OF_THE_SCHEDULE = ("lr", "initial_lr")

@@ -84,7 +84,7 @@ class WrappedModel(BaseModel):
         for parameter in self.module.parameters():
             parameter.data = parameter.data.to(torch.get_default_dtype())
         # In a list, or it would be a second child.
-        self._layer_list = [layer_list(self.module)]
+        self._layer_list = [layer_list(self.module, config.settings)]
         path = next((path for path, part in self.named_modules() if part is self._layer_list[0]), "")
         self.layers_prefix = f"{path}."
         """Begins the names of the layers' parameters."""

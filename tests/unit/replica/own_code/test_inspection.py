@@ -84,6 +84,22 @@ def frozen(vocab_size):
     model[0].requires_grad_(False)
     return model
 
+def frozen_bias(vocab_size):
+    model = tied(vocab_size)
+    model[1][0].bias.requires_grad_(False)
+    return model
+
+def new_head(vocab_size):
+    base = nn.Sequential(nn.Embedding(vocab_size, 8), nn.Linear(8, 8), nn.Linear(8, 2)).requires_grad_(False)
+    return Headed(base, nn.Sequential(nn.Linear(2, vocab_size)))
+
+class Headed(nn.Module):
+    def __init__(self, base, head):
+        super().__init__()
+        self.base, self.head = base, head
+    def get_decoder(self): return self.base
+    def forward(self, tokens): return self.head(self.base(tokens))
+
 def loading(vocab_size):
     model = tied(vocab_size)
     model[1].load_state_dict(model[1].state_dict())
@@ -101,6 +117,23 @@ class WarmingInBuffer(Warming):
         self.register_buffer("count", torch.zeros(()))
         self.passes = self.count
 
+class WarmingInParameter(Peeking):
+    def forward(self, tokens):
+        self.weight.data += self.training
+        return nn.Embedding.forward(self, tokens)
+
+class Reducing(Peeking):
+    def forward(self, tokens):
+        if self.training: torch.distributed.all_reduce(torch.ones(()))
+        return nn.Embedding.forward(self, tokens)
+
+class Gathering(torch.optim.SGD):
+    steps = 0
+    def step(self):
+        self.steps += 1
+        if self.steps % 10 == 0: print(self.param_groups[0]["params"][0].full_tensor())
+        super().step()
+
 class Remembering(torch.optim.SGD):
     def step(self):
         (parameter,) = self.param_groups[0]["params"]
@@ -112,6 +145,7 @@ class Logging(torch.optim.SGD):
         self.history = [*getattr(self, "history", []), self.param_groups[0]["lr"]]
         super().step()
 
+def distilling(logits, labels): return loading(4) and summed(logits, labels)
 def with_z(logits, labels): return summed(logits, labels) + logits.logsumexp(-1).square().sum()
 def summed(logits, labels): return cross_entropy(logits.flatten(0, 1), labels.flatten(), reduction="sum")
 def mean(logits, labels): return cross_entropy(logits.flatten(0, 1), labels.flatten())
@@ -182,7 +216,10 @@ def test_a_models_sizes_are_found_and_stored():
         ({"training__loss": "mine:summed", "parallelism__tensor_parallel_degree": "2"}, "logits on one rank"),
         ({"optimizer__name": "mine:noisy", "diloco__averaging": "gradients"}, "it draws random numbers"),
         ({"optimizer__name": "mine:Remembering"}, "would lose state, because .* keeps more than numbers"),
-        ({"model__name": "mine:Warming", "training__seq_len": "8"}, "would lose state, .* nor a persistent buffer"),
+        *(
+            ({"model__name": f"mine:{name}", "training__seq_len": "8"}, "would lose state, .* no persistent buffer")
+            for name in ("Warming", "WarmingInParameter")
+        ),
         ({"optimizer__name": "torch.optim:Adafactor"}, 'peers cannot send its state "row_var"'),
         *(
             ({"model__name": "mine:tied", f"parallelism__{kind}_parallel_degree": "2"}, "only FSDP splits")
@@ -207,6 +244,14 @@ def test_state_that_is_carried_or_changes_no_result_is_accepted():
     assert (
         notes_of(model__name="mine:WarmingInBuffer", optimizer__name="mine:Logging", training__loss="mine:summed") == []
     )
+
+
+def test_code_that_trains_only_in_a_run_is_accepted():
+    assert notes_of(model__name="mine:Reducing", optimizer__name="mine:Gathering") == []
+
+
+def test_the_layers_of_a_frozen_base_model_stay_the_units_of_fsdp():
+    assert inspected_here(model__name="mine:new_head", training__seq_len="8")[0].model.n_layers == 3
 
 
 def test_a_run_with_state_that_gets_lost_resumes_with_notes():
@@ -292,6 +337,8 @@ def test_a_file_that_would_not_reach_the_ranks_is_missed_before_the_start(call):
         ("tied", {}, False, False),
         ("frozen", {}, False, True),
         ("loading", {}, False, True),
+        ("frozen_bias", {}, False, False),
+        ("tied", {"training__loss": "mine:distilling"}, False, False),
         ("frozen", {}, True, False),
         ("frozen", {"diloco__outer_lr": "0.5"}, False, False),
         ("frozen", {"diloco__outer_warmup": "3"}, False, False),

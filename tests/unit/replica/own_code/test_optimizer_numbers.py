@@ -1,5 +1,6 @@
 """An optimizer that counts outside of tensors goes on after a heal or a resume as it does in plain PyTorch."""
 
+import time
 from pathlib import Path
 from typing import Any
 
@@ -53,6 +54,12 @@ class Everywhere(InGroups):
     def factor(self, parameter: torch.Tensor, count: Any) -> Any:
         own = self.state[parameter]["own"] = self.state[parameter].get("own", 0) + 1
         return self.scale * self.decay * own / count
+
+
+class Timing(InGroups):
+    def count(self, group: dict[str, Any]) -> Any:
+        self.stepped_at = time.perf_counter()
+        return super().count(group)
 
 
 each_optimizer = pytest.mark.parametrize("kind", [InGroups, Everywhere])
@@ -120,6 +127,16 @@ def test_pieces_of_different_steps_each_count_from_their_own(kind: type) -> None
 
     assert ours.hash() == theirs.hash()
     assert_as_plain(joiner, kind, 4)
+
+
+def test_replicas_do_not_differ_by_a_number_that_changes_no_step() -> None:
+    replicas = [replica_with(Timing) for _ in range(2)]
+    for replica in replicas:
+        replica.train(2)
+
+    first, second = (ModelState(each.model_parts, each.optimizers) for each in replicas)
+
+    assert (first.hash(), first.norm()) == (second.hash(), second.norm())
 
 
 @pytest.mark.parametrize(("kind", "is_earlier"), [(InGroups, False), (Everywhere, False), (InGroups, True)])
