@@ -30,6 +30,9 @@ _FIRST_PAUSE_S = 1.0
 _LONGEST_PAUSE_S = 60.0
 _REQUEST_TIMEOUT_S = 10.0
 _FIRST_RECORDS = 1000
+_FIRST_BYTES = 1 << 25
+"""Records may be whole books, or have images."""
+_BATCH_RECORDS = 20
 _FIRST_RECORDS_S = 120.0
 
 _TRANSIENT_STATUS = {408, 425, 429}
@@ -138,8 +141,13 @@ def read_in_helper(parent: Parent, dataset: str, selection: Selection, revision:
     from elastic_train.data.files.parquet_and_arrow import records_of
 
     datasets.disable_progress_bars()
-    tables = open_stream(dataset, selection, revision).with_format("arrow").iter(batch_size=_FIRST_RECORDS)
-    return records_of(next(tables))
+    records, size = list[dict[str, Any]](), 0
+    for table in open_stream(dataset, selection, revision).with_format("arrow").iter(batch_size=_BATCH_RECORDS):
+        records += records_of(table)
+        size += table.nbytes
+        if len(records) >= _FIRST_RECORDS or size >= _FIRST_BYTES:
+            break
+    return records
 
 
 def missing_dataset_message(dataset: str, key: str) -> str:

@@ -9,11 +9,12 @@ The samples of stored runs rely on these rules.
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from elastic_train.data.files.conversations import CHAT_COLUMN, NOTHING, ROLES, looks_like_conversation, messages_of
+from elastic_train.data.files.conversations import BEGINNING, CHAT_COLUMN, NOTHING, ROLES, messages_of
 from elastic_train.data.findings import FindingKind, RecordFinding
 from elastic_train.data.selection import Selection, listed
 
@@ -137,10 +138,13 @@ def example_of(
     Raises:
         ValueError: it is malformed; the message says why, and what to do.
     """
-    fields = {name: value for name, value in record.items() if value not in NOTHING}
+    fields = {name: value for name, value in record.items() if value not in NOTHING and not _is_null(value)}
     names = _names(record, fields, selection)
     values = [fields.pop(name, None) for name in names]
     try:
+        if len(names) > 1 and record.get(names[-1]) in ([], "[]") and not _is_messages(values[0]):
+            # The answer to "list all names in this text", if there are none.
+            values[-1] = "[]"
         if values[-1] is None:
             return None, fields
         example = _whole(values[0], found) if len(names) == 1 else _answered(names, values, fields, found)
@@ -149,13 +153,18 @@ def example_of(
         raise ValueError("the record is nested too deeply: remove it") from error
 
 
+def _is_null(value: Any) -> bool:
+    """pandas has NaN for a missing value, and Python writes that into JSON."""
+    return value is None or (isinstance(value, float) and math.isnan(value))
+
+
 def _names(record: Mapping[str, Any], filled: Mapping[str, Any], selection: Selection) -> list[str]:
     """Return the fields to read. A file that was joined from several datasets has several layouts."""
     column = selection.column
     names = [column] if column in record else _fields(column)
-    if names[-1] not in filled and column in LAYOUTS and not preference_fields(filled):
-        for layout in layouts_with(filled):
-            if "," in layout or _is_messages(filled[layout]) or _is_segments(filled[layout]):
+    if not has_fields(filled, column) and column in LAYOUTS and not preference_fields(filled):
+        for layout in layouts_with(filled) or layouts_with(() if has_fields(record, column) else record):
+            if "," in layout or _is_messages(record[layout]) or _is_segments(record[layout]):
                 return _fields(layout)
     if not has_fields(record, column):
         raise ValueError(selection.lacks_column("field", record))
@@ -197,13 +206,19 @@ def _answered(names: list[str], values: list[Any], fields: dict[str, Any], found
     *asked, answer = values
     if not (asked := [value for value in asked if value is not None]):
         found.append(RecordFinding(FindingKind.NO_QUESTION, names[0]))
-    if ",".join(names) == _COMPLETION and not any(map(_is_messages, values)):
+    is_chat = bool(asked) and _is_messages(asked[0])
+
+    def has_messages(value: Any) -> bool:
+        # After a question in words, JSON in a text is what the model is to read or to write.
+        return (is_chat or not isinstance(value, str)) and _is_messages(value)
+
+    if ",".join(names) == _COMPLETION and not any(map(has_messages, values)):
         return Segments([("".join(map(text_of, asked)), False), (text_of(answer), True)])
-    if not any(map(_is_messages, asked)):
+    if not any(map(has_messages, asked)):
         asked = ["\n".join(map(text_of, asked))]
     messages: list[Message] = []
     trained: list[bool] = []
-    history = parsed(fields.get(_HISTORY))
+    history = None if is_chat else parsed(fields.get(_HISTORY))
     if isinstance(history, list) and all(isinstance(pair, list) and len(pair) == 2 for pair in history):
         del fields[_HISTORY]
         for pair in history:
@@ -214,7 +229,7 @@ def _answered(names: list[str], values: list[Any], fields: dict[str, Any], found
             trained += [False, True]
     for number, value in enumerate((*asked, answer)):
         is_answer = number == len(asked)
-        if _is_messages(value):
+        if has_messages(value):
             part = _conversation([value] if isinstance(value, dict) else value, found)
         else:
             part = _conversation([{"role": "assistant" if is_answer else "user", "content": text_of(value)}], found)
@@ -224,13 +239,14 @@ def _answered(names: list[str], values: list[Any], fields: dict[str, Any], found
 
 
 def _is_messages(value: Any) -> bool:
-    first = value[0] if isinstance(value, list) and value else value
-    if isinstance(first, str) and first is not value:
-        # datasets stores messages with fields of varying types as JSON.
-        first = parsed(first)
-    if isinstance(first, dict):
-        return "role" in first or ("from" in first and "value" in first)
-    return isinstance(value, str) and value.lstrip().startswith("[") and looks_like_conversation(value)
+    """Return whether a value is meant as messages. Other objects have a "role" or a "from" too, such as persons."""
+    if isinstance(value, str) and not isinstance(value := parsed(value), list):
+        return isinstance(value, str) and bool(BEGINNING.match(value))
+    # datasets stores messages with fields of varying types as JSON.
+    first = parsed(value[0]) if isinstance(value, list) and value else value
+    return isinstance(first, dict) and (
+        str(first.get("role")) in ROLES or first.keys() >= {"role", "content"} or first.keys() >= {"from", "value"}
+    )
 
 
 def text_of(value: Any) -> str:
@@ -271,10 +287,11 @@ def _tidied(value: Any, found: list[RecordFinding]) -> Any:
     """Return a message without its empty fields, and with its calls as templates expect them. Nulls within stay."""
     if not isinstance(value, dict):
         return value
-    message = {name: item for name, item in value.items() if item is not None}
+    message = {name: item for name, item in value.items() if not _is_null(item)}
     if len(message) == 2 and isinstance(message.get("content"), str):
         return message
-    if calls := parsed(message.pop("tool_calls", None) or message.pop("function_call", None)):
+    calls = parsed(message.pop("tool_calls", None) or message.pop("function_call", None))
+    if calls and calls != "null":
         message["tool_calls"] = list(_wrapped(calls))
     content = message.get("content", "")
     parts = [part for part in content if isinstance(part, dict)] if isinstance(content, list) else []
@@ -341,8 +358,20 @@ def _with_context(conversation: Conversation, fields: dict[str, Any]) -> Convers
             tools = list(_wrapped(parsed(fields[name])))
             if all(isinstance(tool, dict) for tool in tools):
                 del fields[name]
-                variables |= {"tools": tools} if tools else {}
+                variables |= {"tools": list(map(_with_schema, tools))} if tools else {}
     return conversation
+
+
+def _with_schema(tool: Message) -> Message:
+    """Tables keep a tool's parameters as JSON text, as they differ between tools. A template would quote that text."""
+    if has_function(tool) and isinstance(schema := tool["function"].get("parameters"), str):
+        return {**tool, "function": {**tool["function"], "parameters": parsed(schema)}}
+    return tool
+
+
+def has_function(item: Any) -> bool:
+    """Return whether a call or a tool is in OpenAI's form."""
+    return isinstance(item, dict) and isinstance(item.get("function"), dict)
 
 
 def contents_of(example: Example) -> list[str]:

@@ -27,6 +27,8 @@ _THOUGHT_END = "</think>"
 _USUAL_FIELDS = frozenset({"role", "content", "tool_calls", "tool_call_id", "name", *REASONING})
 _LISTS = ("tools", "documents")
 _WORD = re.compile(r"Zq\d+qZ")
+_FIELD = re.compile(r"""(?<=\.)\w+|(?<=['"])\w+(?=['"])""")
+"""What a template may read of a message. That it has a variable ``tools`` does not say that it reads ``m.tools``."""
 _SPACE = re.compile(r"\s*")
 _OUTLINES = 1024
 
@@ -81,6 +83,7 @@ class Renderer:
         """Takes the arguments of ``ChatTemplate``, and raises as that does. Only conversations need a template."""
         self._habits = TemplateHabits(template, named_tokens, special_tokens) if template.strip() else None
         self._template_words = frozenset(re.findall(r"\w+", template))
+        self._message_fields = _USUAL_FIELDS.union(_FIELD.findall(template))
         self._begin_token, self._end_token = named_tokens.get("bos_token"), named_tokens["eos_token"]
         self._verdict = lru_cache(_OUTLINES)(self._judge)
 
@@ -139,9 +142,9 @@ class Renderer:
     def _unused(self, conversation: Conversation) -> Iterator[RecordFinding]:
         """Yield the fields that the template does not mention."""
         for message in conversation.messages:
-            for name in message.keys() - _USUAL_FIELDS - self._template_words:
+            for name in sorted(message.keys() - self._message_fields):
                 yield RecordFinding(FindingKind.UNUSED_MESSAGE_FIELD, name)
-        for name in conversation.variables.keys() - self._template_words:
+        for name in sorted(conversation.variables.keys() - self._template_words):
             yield RecordFinding(FindingKind.NOT_PRINTED, name)
 
     def _check_words(self, text: str, conversation: Conversation, verdict: _Verdict) -> Iterator[RecordFinding]:
@@ -201,24 +204,28 @@ class Renderer:
         for part in parts:
             role = "" if part.message is None else outlines[part.message].role
             if part not in in_loss:
-                name = f"messages of the role {role}" if part.name == "words" else part.name
+                name = part.name
+                if name == "words":
+                    has_calls = part.message is not None and outlines[part.message].calls
+                    name = "words beside tool calls" if has_calls else f"messages of the role {role}"
                 findings.append(
                     RecordFinding(FindingKind.CALLS_NOT_PRINTED)
                     if name == "calls"
                     else RecordFinding(FindingKind.NOT_PRINTED, name)
                 )
-            elif part.name in ("words", "calls") and in_loss[part] != (role == "assistant"):
+            elif part.name in ("words", "calls", "reasoning") and in_loss[part] != (role == "assistant"):
                 findings.append(
                     RecordFinding(
                         FindingKind.OTHERS_IN_LOSS if in_loss[part] else FindingKind.ANSWER_OUTSIDE_LOSS, role
                     )
                 )
         missing = [part for part in parts if part not in in_loss]
-        without_calls, without_words = (
+        without_calls, without_words, without_reasoning = (
             frozenset(part.message for part in missing if part.name == name and part.message is not None)
-            for name in ("calls", "words")
+            for name in ("calls", "words", "reasoning")
         )
-        hollow = without_calls | {number for number in without_words if not outlines[number].calls}
+        silent = without_words | {number for number in without_reasoning if not outlines[number].has_words}
+        hollow = without_calls | {number for number in silent if not outlines[number].calls}
         return _Verdict(tuple(dict.fromkeys(findings)), hollow, without_words)
 
 

@@ -12,7 +12,7 @@ from itertools import product
 from os.path import commonprefix
 from typing import Any, NamedTuple
 
-from elastic_train.data.files.layouts import Conversation, Message, parsed, text_of
+from elastic_train.data.files.layouts import Conversation, Message, has_function, parsed, text_of
 from elastic_train.data.findings import FindingKind, RecordFinding
 from elastic_train.data.tokenization.chat_template import ANSWER, QUESTION, Answer, ChatTemplate
 from elastic_train.data.tokenization.rendered import Span
@@ -27,6 +27,8 @@ _CALL: Message = {
 }
 _RESULT = {"role": "tool", "content": "Stripes"}
 _THOUGHT = {"reasoning_content": "Hooves"}
+_ARGUMENT_FIELDS = ("arguments", "parameters", "args", "input")
+"""Of a call, as OpenAI, Llama, LangChain and Anthropic name it. Templates know the first."""
 _RESULT_CHARS = 16
 """Of a tool's result, by which it is found in the text."""
 
@@ -191,7 +193,7 @@ def _with_calls_in(form: _CallForm, messages: Sequence[Message], found: list[Rec
     for message in map(dict, messages):
         if "tool_calls" in message:
             message["tool_calls"] = [_call_in(form, call, found) for call in message["tool_calls"]]
-            open_calls = [call for call in message["tool_calls"] if _has_function(call)] if form.needs_ids else []
+            open_calls = [call for call in message["tool_calls"] if has_function(call)] if form.needs_ids else []
             for call in open_calls:
                 count += 1
                 # Mistral's templates demand nine letters or digits.
@@ -208,16 +210,16 @@ def _with_calls_in(form: _CallForm, messages: Sequence[Message], found: list[Rec
     return adapted
 
 
-def _has_function(call: Any) -> bool:
-    return isinstance(call, dict) and isinstance(call.get("function"), dict)
-
-
 def _call_in(form: _CallForm, call: Any, found: list[RecordFinding]) -> Any:
-    if not _has_function(call):
+    if not has_function(call):
         found.append(RecordFinding(FindingKind.BAD_CALL))
         return call
-    arguments = call["function"].get("arguments") or {}
+    function = {name: value for name, value in call["function"].items() if value is not None}
+    arguments = function.pop(next(filter(function.__contains__, _ARGUMENT_FIELDS), ""), None) or {}
+    found += [
+        RecordFinding(FindingKind.UNUSED_MESSAGE_FIELD, f"tool_calls.{name}") for name in function if name != "name"
+    ]
     if not isinstance(parsed(arguments), dict):
         found.append(RecordFinding(FindingKind.BAD_CALL))
     arguments = text_of(arguments) if form.arguments_as_text else parsed(arguments)
-    return {**call, "function": {**call["function"], "arguments": arguments}}
+    return {**call, "function": {**function, "arguments": arguments}}

@@ -12,7 +12,9 @@ from urllib.parse import unquote, urlparse
 
 import pytest
 
-from tests.support.conversations import WITH_TOOLS, assistant, byte_tokenizer, call, user
+from elastic_train.data import hub
+from elastic_train.data.selection import EVERYTHING
+from tests.support.conversations import WITH_TOOLS, assistant, byte_tokenizer, call, user, write_rows
 
 REVISION = "a" * 40
 FILE = "train.jsonl"
@@ -89,3 +91,12 @@ def test_preferences_on_the_hub_are_refused_before_the_start(dry_run):
     ended = dry_run("org/pairs")
 
     assert (ended.returncode, "holds preference data" in ended.stderr) == (2, True)
+
+
+@pytest.mark.parametrize(("chars", "count"), [(1, 1000), (1000, 100)])
+def test_the_first_records_are_limited_in_number_and_size(tmp_path, monkeypatch, chars, count):
+    monkeypatch.setattr(hub, "_FIRST_BYTES", 100_000)
+    monkeypatch.setattr("datasets.disable_progress_bars", lambda: None)
+    write_rows(tmp_path / FILE, [{"text": "a" * chars}] * 1100)
+
+    assert hub.read_in_helper(None, str(tmp_path), EVERYTHING, "") == [{"text": "a" * chars}] * count

@@ -3,6 +3,7 @@
 import contextlib
 import csv
 import json
+import math
 
 import pyarrow as pa
 import pyarrow.json
@@ -58,6 +59,39 @@ CASES = {
     ),
     "Dolly": ({"instruction": "Q", "context": "C", "response": "A"}, ASKED.replace("Q", "Q\nC")),
     "a number as the answer": ({"question": "Q", "answer": 0}, ASKED.replace("A", "0")),
+    "an empty list as the answer": ({"instruction": "Q", "output": "[]"}, ASKED.replace("A", "[]")),
+    "an answer in JSON with roles": (
+        {"instruction": "Q", "output": '[{"name": "Bo", "role": "user"}]'},
+        ASKED.replace("A", '[{"name": "Bo", "role": "user"}]'),
+    ),
+    "an answer in JSON with senders": (
+        {"prompt": [user("Q")], "completion": '[{"from": "a", "to": "b"}]'},
+        ASKED.replace("A", '[{"from": "a", "to": "b"}]'),
+    ),
+    "a dialogue to read": (
+        {"instruction": "Q", "input": json.dumps([user("P")]), "output": "A"},
+        ASKED.replace("Q", f"Q\n{json.dumps([user('P')])}"),
+    ),
+    "only input and output": ({"input": "P", "output": "A"}, ASKED.replace("Q", "P")),
+    "null as the JSON of calls": ({"messages": [user("Q"), assistant("A", tool_calls="null")]}, ASKED),
+    "a schema as text": (
+        {"tools": [{**TOOL, "parameters": "{}"}], "messages": [user("Q"), assistant("A")]},
+        TOOLS.replace('"look"', '"look", "parameters": {}') + ASKED,
+    ),
+    **{
+        f"arguments as {name}": (
+            {
+                "messages": [
+                    user("Q"),
+                    assistant("", tool_calls=[{"name": "look", name: {"at": 1}}]),
+                    result("R"),
+                    assistant("A"),
+                ]
+            },
+            CALLED,
+        )
+        for name in ("parameters", "args")
+    },
     "OpenOrca": ({"system_prompt": "S", "question": "Q", "response": "A"}, f"<turn>system:S<end>{ASKED}"),
     "system and tools beside the messages": (
         {"system": "S", "tools": [{"type": "function", "function": TOOL}], "messages": [user("Q"), assistant("A")]},
@@ -138,6 +172,26 @@ def test_a_file_may_have_several_layouts(tmp_path):
     assert trained(chat_config(tmp_path, list(records), WITH_TOOLS)) == sorted(set(rights))
 
 
+def test_layouts_with_the_same_answer_field_keep_their_questions(tmp_path):
+    rows = [{"input": "P", "output": "A"}, {"input": None, "instruction": "Q", "output": "A"}]
+
+    assert trained(chat_config(tmp_path, rows)) == [ASKED.replace("Q", "P"), ASKED]
+
+
+def test_nan_is_a_missing_value(tmp_path):
+    rows = [
+        {"instruction": "Q", "input": math.nan, "output": "A"},
+        {"instruction": "P", "input": "I", "output": math.nan},
+        {"messages": [user("Q"), assistant("A", tool_calls=math.nan)]},
+    ]
+    config = chat_config(tmp_path, rows)
+
+    assert trained(config) == [ASKED]
+    assert [note.partition(" to train")[0] for note in run_notes(config)] == [
+        "training.dataset: 1 of 3 records have no answer"
+    ]
+
+
 def test_nulls_in_arguments_stay_unless_a_table_has_added_them(tmp_path):
     rows = [{"messages": [user("Q"), call(arguments)]} for arguments in ({"owner": None, "ticket": 7}, {"town": 1})]
 
@@ -172,6 +226,7 @@ def test_a_mark_keeps_an_answer_out_of_the_loss(tmp_path, mark):
         ({"messages": [user("Q"), assistant("A")], "label": False}, "text", "if some answers are marked as bad"),
         ({"messages": [{"role": "system", "content": "T"}, assistant("A")], "system": "S"}, "text", "the field system"),
         ({"prompt": "Q", "completion": "A", "system": "S"}, "text", "the field system of its records"),
+        ({"prompt": [user("Q")], "completion": "A", "history": [["P", "B"]]}, "text", "the field history of its"),
         ({"instruction": "", "output": "A"}, "text", "1 of 1 records have an empty instruction"),
         ({"prompt": "Q", "completion": "A"}, "completion", 'dataset_column = "prompt,completion"'),
         ({"prompt": [user("Q")], "completion": [assistant("A")]}, "completion", '_column = "prompt,completion"'),

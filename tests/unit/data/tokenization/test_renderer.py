@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from jinja2 import TemplateError
 from transformers.utils.chat_template_utils import render_jinja_template
 
 from elastic_train.data.files.layouts import example_of
@@ -135,6 +136,34 @@ TAGS_WITHOUT_END = each(
             id="dropped reasoning",
         ),
         pytest.param(
+            PLAIN,
+            [user("Q"), assistant("", reasoning_content="T")],
+            None,
+            {FindingKind.NOT_PRINTED, FindingKind.NO_ANSWER},
+            id="dropped reasoning teaches no empty answer",
+        ),
+        pytest.param(
+            TAGS_WITHOUT_END.replace("<turn>", "<turn>{{ m.reasoning_content }}"),
+            [user("Q"), assistant("A", reasoning_content="T")],
+            "<turn>Q<end><turn>T«A<end>»",
+            {FindingKind.ANSWER_OUTSIDE_LOSS},
+            id="tags behind the reasoning",
+        ),
+        pytest.param(
+            WITH_TOOLS,
+            [user("Q", tools="T"), assistant("A")],
+            "<turn>user:Q<end><turn>assistant:«A<end>»",
+            {FindingKind.UNUSED_MESSAGE_FIELD},
+            id="a message's field with the name of a variable",
+        ),
+        pytest.param(
+            WITH_TOOLS,
+            [user("Q"), assistant("", tool_calls=[{"name": "look", "kwargs": {"at": 1}}])],
+            "<turn>user:Q<end><turn>assistant:«look {}<end>»",
+            {FindingKind.UNUSED_MESSAGE_FIELD},
+            id="arguments under an unknown name",
+        ),
+        pytest.param(
             each("{% generation %}{{ m.content }}<end>{% endgeneration %}"),
             [user("Q"), assistant("A")],
             "«Q<end>»«A<end>»",
@@ -208,13 +237,14 @@ def test_a_published_template_trains_the_assistants_words_and_its_stop_or_says_w
     assert loss.endswith(renderer.stop_tokens)
     assert sum(map(loss.count, renderer.stop_tokens)) == 1
 
-    rendered, kinds = render(
-        renderer, [user("Quince"), call('{"town": "Oslo"}'), result("Rain"), assistant("Banana")], tools=TOOLS
-    )
+    talk = [user("Quince"), call('{"town": "Oslo"}'), result("Rain"), assistant("Banana")]
+
+    rendered, kinds = render(renderer, talk, tools=TOOLS)
 
     if rendered is None:
         assert kinds == {FindingKind.REJECTED}
-        assert "'tool'" not in source.replace('"', "'")
+        with pytest.raises(TemplateError, match="role"):
+            render_jinja_template([talk], chat_template=source, bos_token="<s>", eos_token="</s>")
         return
     loss = "".join(parts_in_loss(rendered))
     assert not re.search(r"Quince|Rain|lighthouse|\\\"town|{'town", loss)
