@@ -18,15 +18,20 @@ from elastic_train.config import EnvironmentProblem
 from elastic_train.data.files.formats import TABLES, is_plain
 from elastic_train.data.files.ranges import size_of
 from elastic_train.data.files.records import RecordReader
+from elastic_train.data.files.text_json_and_csv import spans_lines
 from elastic_train.data.findings import FindingCounts, FindingKind, RecordFinding
 from elastic_train.data.sources import Source, hub_cells, spread_files, texts_in
 from elastic_train.storage.store_path import Location
 
 _FILES = 64
+_COMPRESSED_FILES = 8
+"""Fewer, so that more is read of each: its last block is lost, which would make the data seem smaller."""
 _READ_BYTES = 1 << 25
 """Of all those files together."""
 _COMPRESSION = 4
 """Conversations take far longer to read than texts, so their budget allows for about this much."""
+_LINE_BYTES = 1 << 22
+"""Beyond a file's part of those, to the end of a record. It may be a whole book."""
 _TABLE_ROWS = 1 << 14
 _BATCH_ROWS = 1024
 
@@ -75,8 +80,12 @@ def _read(source: Source) -> Preview:
         return Preview([FirstTexts(list(_streamed(source, reader)), 0.0)], 0.0, reader.findings)
     paths = spread_files(source, _FILES)
     size, budget = sum(map(size_of, paths)), _READ_BYTES
-    if source.is_chat and paths and (source.kind in TABLES or not is_plain(paths[0])):
+    is_compressed = source.kind not in TABLES and not all(map(is_plain, paths[:1]))
+    if source.is_chat and (source.kind in TABLES or is_compressed):
         budget //= _COMPRESSION
+    if is_compressed and size > budget:
+        paths = spread_files(source, _COMPRESSED_FILES)
+        size = sum(map(size_of, paths))
     files = [
         _beginning(source, reader, path, size_of(path) if size <= budget else budget // len(paths), len(paths))
         for path in paths
@@ -109,9 +118,12 @@ def _beginning(source: Source, reader: RecordReader, path: Location, most: int, 
         return FirstTexts(texts, max(1, rows) / max(1, _rows(path, source.kind, size, most)))
     # No reader tells how far it is in a compressed file. In a copy of the beginning it comes to a known end.
     with tempfile.TemporaryDirectory() as folder, path.open("rb") as file:
-        (copy := Path(folder, path.name)).write_bytes(file.read(most))
+        content = file.read(most)
+        if source.has_records and is_plain(path) and not spans_lines(path):
+            content += file.readline(_LINE_BYTES)
+        (copy := Path(folder, path.name)).write_bytes(content)
         texts, share = _first(_up_to_cut(texts_in(reader, copy, _BATCH_ROWS)), most)
-    return FirstTexts(texts, share * most / size)
+    return FirstTexts(texts, share * len(content) / size)
 
 
 def _up_to_cut(texts: Iterable[str]) -> Iterable[str]:

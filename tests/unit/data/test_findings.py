@@ -1,5 +1,6 @@
 """A run's notes come from all records. Copies are what the model cannot tell apart, and earlier runs keep theirs."""
 
+import gzip
 import json
 import unicodedata
 from dataclasses import replace
@@ -58,7 +59,27 @@ def test_a_preview_of_large_data_says_that_it_is_a_sample(tmp_path, monkeypatch)
 
     (note,) = check_inputs(chat_config(tmp_path, [row("Q" * 300)] * 100))
 
-    assert "10 of 10 sampled conversations have more tokens" in note
+    assert "11 of 11 sampled conversations have more tokens" in note
+
+
+@pytest.mark.parametrize(
+    ("suffix", "files", "records", "chars"), [("", 1, 10, 300_000), ("", 1, 3, 600_000), (".gz", 64, 200, 1000)]
+)
+def test_a_preview_knows_its_share_of_long_records_and_of_compressed_files(
+    tmp_path, monkeypatch, suffix, files, records, chars
+):
+    monkeypatch.setattr(preview, "_READ_BYTES", 1 << (22 if suffix else 19))
+    random = np.random.default_rng(0)
+    content = "".join(json.dumps(row(random.bytes(chars // 2).hex())) + "\n" for _ in range(records)).encode()
+    content = gzip.compress(content) if suffix else content
+    (tmp_path / "data").mkdir()
+    for number in range(files):
+        (tmp_path / "data" / f"{number}.jsonl{suffix}").write_bytes(content)
+
+    read = preview.preview_of(pin_data(chat_config(tmp_path, tmp_path / "data")).training[0])
+
+    estimate = sum(len(texts) / share for texts, share in read.files) / read.share
+    assert estimate == pytest.approx(files * records, rel=0.05)
 
 
 def test_of_very_many_long_conversations_a_bounded_number_is_tokenized(tmp_path, monkeypatch):
