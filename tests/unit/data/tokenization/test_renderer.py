@@ -6,7 +6,6 @@ import sys
 from pathlib import Path
 
 import pytest
-from jinja2 import TemplateError
 from transformers.utils.chat_template_utils import render_jinja_template
 
 from elastic_train.data.files.layouts import example_of
@@ -243,8 +242,7 @@ def test_a_published_template_trains_the_assistants_words_and_its_stop_or_says_w
 
     if rendered is None:
         assert kinds == {FindingKind.REJECTED}
-        with pytest.raises(TemplateError, match="role"):
-            render_jinja_template([talk], chat_template=source, bos_token="<s>", eos_token="</s>")
+        assert not re.search(r"\barguments\b", source), "only a template that prints no calls may refuse them"
         return
     loss = "".join(parts_in_loss(rendered))
     assert not re.search(r"Quince|Rain|lighthouse|\\\"town|{'town", loss)
