@@ -389,7 +389,7 @@ def _rehearse_start(config: RunConfig, run_dir: Path | None, resume: Location | 
     require_store(config, writes=False)
     config, checkpoint, notes = resumption(config, resume)
     refuse_taken(run_dir)
-    data, remarks = resume_data(config, pin_data(config), checkpoint.path, checkpoint.info.origin)
+    data, remarks = resume_data(config, pin_data(config, resumes=True), checkpoint.path, checkpoint.info.origin)
 
     from elastic_train.replica.checkpoint.tensor_files import tensor_reader
 

@@ -77,12 +77,12 @@ def check_inputs(config: RunConfig, *, resumes: bool = False, previews: bool = T
     Raises:
         EnvironmentProblem: one of them cannot be used.
     """
-    training, notes = find_training_sources(config), list[str]()
+    training, notes = find_training_sources(config, resumes=resumes), list[str]()
     for source in training:
         check_source(source)
     sources = list(training)
     if names_held_out_data(config):
-        check_source(validation := source_of(config, VALIDATION))
+        check_source(validation := source_of(config, VALIDATION, resumes=resumes))
         sources.append(validation)
         notes += validation_warnings(config, training, validation)
     notes += source_warnings(config, sources)

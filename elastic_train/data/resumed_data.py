@@ -14,7 +14,7 @@ from elastic_train.data.files.layouts import LAYOUTS
 from elastic_train.data.files.ranges import location_of
 from elastic_train.data.run_data import DATA_FILE, RunData, data_of, pin_source, readers_of, with_files
 from elastic_train.data.selection import TEXT_COLUMN, Selection, listed
-from elastic_train.data.sources import Source, find_source, listed_files
+from elastic_train.data.sources import Source, find_source, listed_files, source_of
 from elastic_train.data.tokenization.tokenizer import FOLDER as TOKENIZER
 from elastic_train.storage.store_path import Location
 
@@ -72,6 +72,10 @@ def resume_data(
     validation = data.validation and replace(data.validation, begins_as_prompts=kept[0].begins_as_prompts)
     if validation and stored and stored.validation:
         validation = _resume_validation(stored.validation, validation)
+    for source in (*added, *filter(None, [validation])):
+        if source.selection.with_by_products and not source.as_earlier_release:
+            # The run did not begin with it, so it is refused as in a new run.
+            source_of(config, source.selection.section)
     if template := next((source.chat_template for source in kept if source.is_chat), ""):
         if template != data.chat_template:
             notes.append("the tokenizer has another chat template by now: training and export keep the run's own")
@@ -260,7 +264,7 @@ def _with_stored_files(before: Source, now: Source, refusal: str, listing: Locat
         if keys := _changed_keys(before, now):
             raise ConfigError(f"{refusal} other data: {', '.join(keys.values())}; {_SAME_DATA}")
         # An earlier release may have chosen them by other rules.
-        now = replace(now, left_out="")
+        now = replace(now, left_out="", selection=replace(now.selection, with_by_products=True))
         present = [file for name, file in listed_files(now).items() if name in left_out]
         current_files |= {file.name: file for file in with_samples(location_of(now.path), present)}
     differing = [_file_difference(file, current_files.get(file.name)) for file in before.files]
@@ -277,8 +281,9 @@ def _with_stored_files(before: Source, now: Source, refusal: str, listing: Locat
         )
     kept = with_files(now, [current_files.pop(file.name) for file in before.files])
     notes = _rewritten_notes(before, kept)
-    if left_out:
-        notes.append(f"the run goes on with files that a new run would leave out: {listed(sorted(left_out), _NAMED)}")
+    if now.selection.with_by_products:
+        names = sorted(left_out) or [file.name or now.name for file in kept.files]
+        notes.append(f"the run goes on with files that a new run would leave out: {listed(names, _NAMED)}")
     if not current_files:
         return kept, notes
     count = len(current_files)

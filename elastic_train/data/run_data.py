@@ -57,20 +57,21 @@ class RunData:
         return replace(self, training=tuple(source.without_files() for source in self.training), validation=validation)
 
 
-def find_data(config: RunConfig) -> RunData:
-    """Find the data that a config names, by names alone.
+def find_data(config: RunConfig, *, resumes: bool = False) -> RunData:
+    """Find the data that a config names, by names alone. ``resumes`` is as for ``source_of``.
 
     Raises:
         EnvironmentProblem: there is none that can be read.
     """
+    training = find_training_sources(config, resumes=resumes)
     return RunData(
-        training=tuple(replace(source, holdout=config.validation.holdout) for source in find_training_sources(config)),
-        validation=source_of(config, VALIDATION) if names_held_out_data(config) else None,
+        training=tuple(replace(source, holdout=config.validation.holdout) for source in training),
+        validation=source_of(config, VALIDATION, resumes=resumes) if names_held_out_data(config) else None,
         seq_len=config.training.seq_len,
     )
 
 
-def pin_data(config: RunConfig) -> RunData:
+def pin_data(config: RunConfig, *, resumes: bool = False) -> RunData:
     """Find the data that a config names, read a little of each file so that a change will show, and fix its order.
 
     Raises:
@@ -78,7 +79,7 @@ def pin_data(config: RunConfig) -> RunData:
     """
     folder = tokenizer_folder(config.model.hf_assets_path)
     tokenizer = Tokenizer.read(config.model.hf_assets_path or folder)
-    data, training = find_data(config), config.training
+    data, training = find_data(config, resumes=resumes), config.training
     # Readers draw equally many samples, so they end an epoch together only with equally many shards.
     readers = readers_of(config)
     shards = -(-training.dataloader.virtual_shards // readers) * readers

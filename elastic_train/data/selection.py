@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from elastic_train.config import TrainingConfig, ValidationConfig
 from elastic_train.config.source_schema import SourceConfig
@@ -27,6 +27,8 @@ class Selection:
     files: str = ""
     as_first_release: bool = False
     """Read a folder as the first release did. The positions in its checkpoints count those files."""
+    with_by_products: bool = field(default=False, compare=False)
+    """Take them for data, as releases up to 0.3 did. Only a run that began so may."""
 
     @classmethod
     def of(cls, settings: TrainingConfig | SourceConfig | ValidationConfig, section: str = "") -> Selection:

@@ -30,7 +30,7 @@ from elastic_train.data.files.layouts import Example, contents_of
 from elastic_train.data.files.ranges import location_of
 from elastic_train.data.files.records import PEEKED_RECORDS, Column, RecordReader, cells_in, choose_column
 from elastic_train.data.files.text_json_and_csv import Cell
-from elastic_train.data.files.token_formats import describe, is_companion
+from elastic_train.data.files.token_formats import describe, is_companion, refuse_litdata
 from elastic_train.data.findings import FindingCounts, FindingKind, RecordFinding
 from elastic_train.data.selection import EVERYTHING, TEXT_COLUMN, VALIDATION, Selection, listed
 from elastic_train.data.tokenization.tokenizer import (
@@ -187,18 +187,28 @@ class Source:
         return replace(self, files=())
 
 
-def find_training_sources(config: RunConfig) -> list[Source]:
-    """Find each source of the training data, with its weights. Raises as ``find_source`` does."""
+def find_training_sources(config: RunConfig, *, resumes: bool = False) -> list[Source]:
+    """Find each source of the training data, with its weights, as ``source_of`` does."""
     return [
-        replace(source_of(config, section), weights=settings.weights)
+        replace(source_of(config, section, resumes=resumes), weights=settings.weights)
         for section, settings in training_sources(config).items()
     ]
 
 
-def source_of(config: RunConfig, section: str) -> Source:
-    """Find the dataset of a config's section. Raises as ``find_source`` does."""
+def source_of(config: RunConfig, section: str, *, resumes: bool = False) -> Source:
+    """Find the dataset of a config's section. Raises as ``find_source`` does.
+
+    Args:
+        resumes: accept by-products if there is no other data. ``resume_data`` checks that the run began with them.
+    """
     settings = config.validation if section == VALIDATION else training_sources(config)[section]
-    source = find_source(settings.dataset, settings.dataset_path, Selection.of(settings, section))
+    selection = Selection.of(settings, section)
+    try:
+        source = find_source(settings.dataset, settings.dataset_path, selection)
+    except EnvironmentProblem:
+        if not resumes:
+            raise
+        source = find_source(settings.dataset, settings.dataset_path, replace(selection, with_by_products=True))
     if source.is_chat and (column := _column_of(source)).form == "strings":
         # Strings can also be trained on as they are.
         if _lacks_template(config.model.hf_assets_path):
@@ -332,6 +342,8 @@ def find_source(dataset: str, dataset_path: str, selection: Selection = EVERYTHI
             raise EnvironmentProblem(_unknown_dataset_message(dataset, key))
         source = Source(kind="hub", name=dataset, selection=selection)
     _check_selection(source)
+    if source.kind == "tokens" and not selection.with_by_products:
+        refuse_litdata(location_of(source.files[0].path_in(source.path)))
     return _with_column(source)
 
 

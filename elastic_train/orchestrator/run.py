@@ -267,7 +267,7 @@ def _prepare_data(
         ConfigError: the checkpoint is of a run with other data.
         EnvironmentProblem: the data cannot be read, or not be converted.
     """
-    data, notes = pin_data(config), list[str]()
+    data, notes = pin_data(config, resumes=checkpoint is not None), list[str]()
     if checkpoint is not None:
         data, notes = resume_data(config, data, checkpoint.path, checkpoint.info.origin)
         notes += [note for source in data.sources for note in check_tokens(config, source, previews=False)]

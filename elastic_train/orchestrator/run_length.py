@@ -105,7 +105,7 @@ def source_sizes(config: RunConfig, checkpoint: Checkpoint | None = None) -> lis
     if checkpoint is None:
         sources = _read_sources(find_training_sources(config))
     else:
-        data, _ = resume_data(config, pin_data(config), checkpoint.path, checkpoint.info.origin)
+        data, _ = resume_data(config, pin_data(config, resumes=True), checkpoint.path, checkpoint.info.origin)
         sources = _read_sources(data.training)
     for source in sources:
         check_source(source)

@@ -95,7 +95,8 @@ def choose_files(path: Location, name: str, files: Sequence[DataFile], selection
         # Otherwise the error would be that there are no documents.
         _refuse_lone_indexes(path, files, subject, selection.files)
     chooser.keep_matching()
-    chooser.drop_by_products(find_by_products(path, files, selection))
+    if not selection.with_by_products:
+        chooser.drop_by_products(find_by_products(path, files, selection))
     if chooser.is_mostly_tokens(path):
         _refuse_lone_indexes(path, files, subject, selection.files)
         chooser.treat_as_tokens()
@@ -106,7 +107,8 @@ def choose_files(path: Location, name: str, files: Sequence[DataFile], selection
 
 def tokens_behind_cache(path: Location, files: Sequence[DataFile], selection: Selection) -> Location | None:
     """Return the token file that a folder stands for: Megatron keeps its caches in one named as the file's prefix."""
-    if selection.files or selection.as_first_release or not all(file.name.startswith("cache/") for file in files):
+    is_as_before = selection.as_first_release or selection.with_by_products
+    if selection.files or is_as_before or not all(file.name.startswith("cache/") for file in files):
         return None
     return tokens if file_exists(tokens := path.parent / f"{path.name}.bin") else None
 

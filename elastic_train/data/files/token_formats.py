@@ -191,8 +191,6 @@ def _describe(path: Location) -> TokenFile | _Bare:
             raise EnvironmentProblem(
                 f"{path} is a packed dataset of LitGPT, which is not read: save it as a flat array"
             )
-        if _is_litdata(file):
-            raise EnvironmentProblem(f"{path} is a chunk of litdata, which is not read: save its ids as a flat array")
         sample = sample_of(file.read, 0, file.size)
         if other := other_content(sample):
             remedy = "decompress it" if other == "compressed" else _LEAVE_OUT
@@ -200,12 +198,15 @@ def _describe(path: Location) -> TokenFile | _Bare:
         return _Bare(path, file.size, width_of(sample))
 
 
-def _is_litdata(file: _Opened) -> bool:
-    """Such a chunk begins with the number of its items, and the offsets at which they begin and the last one ends."""
-    if file.size < 12:
-        return False
-    items, first = struct.unpack_from("<II", file.head)
-    return first == 4 * (items + 2) < file.size and file.number("<I", first - 4) == file.size
+def refuse_litdata(path: Location) -> None:
+    """Raise ``EnvironmentProblem`` for a chunk of litdata, whose header would pass for tokens."""
+    if not path.name.startswith("chunk-"):
+        return
+    with _open_file(path) as file:
+        # It begins with the number of its items, and the offsets at which they begin and the last one ends.
+        items, first = struct.unpack_from("<II", file.head.ljust(8))
+        if first == 4 * (items + 2) < file.size and file.number("<I", first - 4) == file.size:
+            raise EnvironmentProblem(f"{path} is a chunk of litdata, which is not read: save its ids as a flat array")
 
 
 def array_role(path: Location) -> ArrayRole | None:

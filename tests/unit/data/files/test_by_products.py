@@ -10,9 +10,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from elastic_train.config import EnvironmentProblem, RunConfig, TrainingConfig
+from elastic_train.config import EnvironmentProblem, RunConfig, SourceConfig, TrainingConfig
 from elastic_train.data.files import by_products
 from elastic_train.data.files.folder_listing import list_folder
+from elastic_train.data.input_checks import check_inputs
 from elastic_train.data.resumed_data import as_first_release, resume_data
 from elastic_train.data.run_data import DATA_FILE, pin_data, pin_source, to_json
 from elastic_train.data.selection import Selection
@@ -176,14 +177,6 @@ def test_megatrons_prefix_means_the_tokens_though_its_caches_made_a_folder_of_it
     assert source_in(write_named_files(tmp_path / "web", "a.txt")).paths == [tmp_path / "web" / "a.txt"]
 
 
-def test_a_chunk_of_litdata_is_refused(tmp_path: Path) -> None:
-    ids = IDS[:200].astype("uint16").tobytes()
-    (tmp_path / "chunk-0-0.bin").write_bytes(struct.pack("<4I", 2, 16, 216, 416) + ids)
-
-    with pytest.raises(EnvironmentProblem, match="a chunk of litdata"):
-        check_source(source_in(tmp_path))
-
-
 def test_what_describes_the_records_is_left_out(tmp_path: Path) -> None:
     for name in ("documents/a.jsonl", "attributes/toxicity/a.jsonl", "shop/attributes/colour/a.jsonl"):
         write_records(tmp_path / name)
@@ -291,6 +284,42 @@ def test_a_run_that_began_with_by_products_goes_on_with_them(
     (resumed,) = data.training
     assert (resumed.kind, resumed.paths, resumed.key) == (kind, before.paths, before.key)
     assert "files that a new run would leave out" in notes[0]
+    # A rank whose host has lost its cache lists the files again.
+    if kind == "tokens":
+        assert find_source(resumed.path, "", resumed.selection).paths == before.paths
+
+
+@pytest.mark.parametrize(
+    ("dataset", "pattern", "refusal"),
+    [
+        ("data/removed", "", "has no data, only 1 file of documents"),
+        ("data", "*.jsonl", "has no data that matches"),
+        ("data/lit", "", "a chunk of litdata"),
+        ("data/lit/chunk-0-0.bin", "", "a chunk of litdata"),
+    ],
+)
+def test_data_that_is_refused_by_now_goes_on_only_in_a_run_that_began_with_it(
+    tmp_path: Path, dataset: str, pattern: str, refusal: str
+) -> None:
+    write_records(tmp_path / "data" / "removed" / "removed" / "00000.jsonl")
+    chunk = write_named_files(tmp_path / "data" / "lit", "chunk-0-0.bin") / "chunk-0-0.bin"
+    chunk.write_bytes(struct.pack("<4I", 2, 16, 216, 416) + IDS[:200].astype("uint16").tobytes())
+    config = RunConfig(training=TrainingConfig(dataset=str(tmp_path / dataset), dataset_files=pattern))
+    with pytest.raises(EnvironmentProblem, match=refusal):
+        check_inputs(config)
+
+    check_inputs(config, resumes=True)
+    now = pin_data(config, resumes=True)
+    (tmp_path / DATA_FILE).write_text(to_json(now))
+    data, notes = resume_data(config, now, tmp_path, {})
+    assert data.training[0].paths == now.training[0].paths
+    assert "files that a new run would leave out" in notes[0]
+
+    (tmp_path / DATA_FILE).write_text(to_json(pin_data(RunConfig())))
+    sources = (SourceConfig(dataset="stdlib"), SourceConfig(dataset=str(tmp_path / dataset), dataset_files=pattern))
+    mixed = RunConfig(training=TrainingConfig(sources=sources))
+    with pytest.raises(EnvironmentProblem, match=refusal):
+        resume_data(mixed, pin_data(mixed, resumes=True), tmp_path, {})
 
 
 def test_a_run_of_the_first_release_goes_on_with_its_by_products(tmp_path: Path) -> None:
