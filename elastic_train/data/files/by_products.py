@@ -4,8 +4,8 @@ There are three kinds of evidence:
 
 - The name, if only that tool gives it.
 - The neighbours: ``vocab.txt`` is a by-product beside ``tokenizer_config.json``, and a document elsewhere.
-- The content, for tools that are not known here. It counts only beside other data, since a folder of nothing but
-  such files is better served by the error of their reader. Few files are opened, however many there are.
+- The content. For tools that are not known here it counts only beside other data, since a folder of nothing but
+  such files is better served by the error of their reader. Few data files are opened, however many there are.
 """
 
 from __future__ import annotations
@@ -13,12 +13,14 @@ from __future__ import annotations
 import json
 import re
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
+from itertools import compress
 from typing import NamedTuple, TypeVar
+from urllib.parse import unquote
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.data.files.folder_listing import STRAY_SHARE, DataFile, is_token_file, size_of_all
-from elastic_train.data.files.formats import format_suffix, kind_of
+from elastic_train.data.files.folder_listing import STRAY_SHARE, DataFile, is_token_file, list_folder, size_of_all
+from elastic_train.data.files.formats import COMPRESSED, format_suffix, kind_of, open_bytes
 from elastic_train.data.files.layouts import LAYOUTS, required_fields
 from elastic_train.data.files.ranges import location_of, map_in_parallel, open_ranges
 from elastic_train.data.files.token_formats import ArrayRole, array_role, is_companion
@@ -33,7 +35,8 @@ _MODEL = "of a model or tokenizer"
 _OUTPUT = "of a run's output"
 _TEMPORARY = "of backups, partial downloads or the system"
 _REJECTED = "of documents that a filter removed"
-_COPY = "with a second copy of the data"
+COPY = "with a second copy of the data"
+_SUPERSEDED = "of the table's earlier versions"
 _DESCRIPTION = "of metadata"
 _SCRIPT = "of scripts and notes about the data"
 _ROLES: dict[ArrayRole, str] = {"index": _INDEX, "mask": _MASK, "other": "of other numbers than tokens"}
@@ -58,15 +61,23 @@ _ENDINGS = {
     _MODEL: r"/((pytorch|adapter)_model[-.\w]*\.bin(\.index\.json)?|training_args\.bin|trainer_state\.json"
     r"|(tokenizer|tokenizer_config|special_tokens_map|added_tokens|generation_config|adapter_config)\.json)"
     r"|\.safetensors(\.index\.json)?",
-    # torchtune's log.
-    _OUTPUT: r"/log_\d{10}\.txt",
     _TEMPORARY: r"~|/#[^/]*#|/~\$[^/]*|\.(bak|orig|swp|tmp|part|partial|crdownload|incomplete|aria2|gstmp|lock)"
     r"|/(Thumbs\.db|[Dd]esktop\.ini)|:Zone\.Identifier",
     # datatrove names a file by the rank that wrote it.
-    _REJECTED: r"/removed/.*\d{5}\.(jsonl|parquet)(\.\w+)?",
+    _REJECTED: r"/removed/(.*\D)?\d{5}\.(jsonl|parquet)(\.\w+)?",
     _DESCRIPTION: r"/(dataset_statistics\.(json|txt)|(MD5|SHA\d+)SUMS)|\.(md5|sha1|sha256|sha512)(sum)?",
 }
 """Patterns of how a path ends. A slash precedes it."""
+
+_BEGINNINGS = (
+    # torchtune's log.
+    (_OUTPUT, r"log_\d{10}\.txt", r"Step \d+ \| "),
+    (_MODEL, r"(.*[-_])?merges\.txt", r"#version: 0\.2"),
+    (_MODEL, r"(.*[-_])?vocab\.txt", r"\[PAD\]\r?\n\[\w+\]\r?\n"),
+    # fairseq's words with their counts.
+    (_MODEL, r"dict(\.\w+)?\.txt", r"(\S+ \d+\r?\n){16}"),
+)
+"""Patterns of names that documents have too, each with that of how the by-product begins."""
 
 
 class _Tool(NamedTuple):
@@ -124,11 +135,13 @@ _PATHS = (
     *((re.compile(f"/(?:{pattern})/"), reason) for reason, pattern in _FOLDERS.items()),
     *((re.compile(f"(?:{pattern})$"), reason) for reason, pattern in _ENDINGS.items()),
 )
+_AMBIGUOUS = re.compile("|".join(name for _, name, _ in _BEGINNINGS))
 _MARK = re.compile("|".join(mark for tool in _TOOLS for mark in tool.marks))
 
 _NUMBERS = re.compile(r"[0-9a-f]{8,}|\d+")
 _PART = re.compile(r"(.*)_\d+((?:_\w+_(?:document|sentence))?\.(?:bin|jsonl))")
-_LABELS = re.compile(r"(.*?)_?(?<![a-z])(?:labels?|targets?)(?![a-z])_?(.*)")
+_OTHER_KEY = re.compile(r"(.*)_(?:id|url|meta|metadata|timestamp)(_document\.bin)")
+_LABELS = re.compile(r"(.*?)_?(?<![a-z])(labels?|targets?)(?![a-z])_?(.*)")
 _SUSPECT = re.compile(r"idx|ind(ex|ices)|offset|mask|label|perm|order|position")
 _LISTS = re.compile(r"((md5|sha\d*|check)[-_]?sums?|md5|sha\d+|hashes|urls?|requirements[-\w]*)\.txt")
 _LIST_LINE = re.compile(r"\s*(#.*|[0-9a-f]{32,}\s.*|.*\s[0-9a-f]{32,}|\w+://\S+|[-\w.\[\],]+( ?[<>=~!]=?.*)?|)\s*")
@@ -151,7 +164,9 @@ def find_by_products(path: Location, files: Sequence[DataFile], selection: Selec
     steps: tuple[Callable[[], Iterator[tuple[str, str]]], ...] = (
         lambda: _by_neighbours(files),
         lambda: _by_name(rest),
+        lambda: _by_beginning(path, rest),
         lambda: _attributes(rest),
+        lambda: _removed_from_table(path, rest),
         lambda: _second_copies(rest),
         lambda: _labels(rest),
         lambda: _tokenized_tables(path, rest, selection.column),
@@ -164,6 +179,25 @@ def find_by_products(path: Location, files: Sequence[DataFile], selection: Selec
             found |= new
             rest[:] = [file for file in rest if file.name not in new]
     return found
+
+
+def compressed_copies(path: Location, files: Sequence[DataFile]) -> set[str]:
+    """Return the archives whose unpacked content is among these files too, as after ``gunzip --keep``."""
+    by_name = {file.name: file for file in files}
+    pairs = [
+        (plain, file)
+        for file in files
+        if file.name.endswith(COMPRESSED) and (plain := by_name.get(file.name.rpartition(".")[0]))
+    ]
+    heads = _inspect(path, [file for pair in pairs[:_OPENED] for file in pair], _unpacked_head)
+    # A rotated log has such a name too, and another content.
+    same = [plain is not None and plain == packed for plain, packed in zip(heads[::2], heads[1::2], strict=True)]
+    # A file that is smaller than its archive may have been unpacked only in part.
+    return {
+        packed.name
+        for plain, packed in (pairs if all(same) else compress(pairs, same))
+        if plain.size >= packed.size or plain.size < _SMALL_BYTES
+    }
 
 
 def _by_name(files: Sequence[DataFile]) -> Iterator[tuple[str, str]]:
@@ -196,6 +230,29 @@ def _by_neighbours(files: Sequence[DataFile]) -> Iterator[tuple[str, str]]:
                     yield file.name, tool.reason
 
 
+def _by_beginning(path: Location, files: Sequence[DataFile]) -> Iterator[tuple[str, str]]:
+    suspects = [file for file in files if file.size and _AMBIGUOUS.fullmatch(_base(file))]
+    for reason, name, beginning in _BEGINNINGS:
+        named = [file for file in suspects if re.fullmatch(name, _base(file))]
+        fits = [bool(re.match(beginning, text or "")) for text in _inspect(path, named[:_OPENED], _head)]
+        # Those that were opened speak for the others if they agree.
+        yield from ((file.name, reason) for file in (named if all(fits) else compress(named, fits)))
+
+
+def _removed_from_table(path: Location, files: Sequence[DataFile]) -> Iterator[tuple[str, str]]:
+    """Yield the files that a table of Delta Lake has replaced or deleted, and keeps only for its history."""
+    names = {file.name for file in files if file.name.endswith(".parquet")}
+    if not names or not (log := path / "_delta_log").is_dir():
+        return
+    commits = [file for file in list_folder(log) if re.fullmatch(r"\d{20}\.json", file.name)]
+    last: dict[str, str] = {}
+    for actions in _inspect(log, commits, lambda commit: [*map(json.loads, commit.read_bytes().splitlines())]):
+        # A commit may remove a file and add it again, to mark some of its rows as deleted.
+        for verb in ("remove", "add"):
+            last |= {unquote(action[verb]["path"]): verb for action in actions or () if action.get(verb)}
+    yield from ((name, _SUPERSEDED) for name in names if last.get(name) == "remove")
+
+
 def _attributes(files: Sequence[DataFile]) -> Iterator[tuple[str, str]]:
     """Yield what dolma's taggers found out about the documents."""
     roots = {file.name.partition("documents/")[0] for file in files if "documents/" in file.name}
@@ -207,17 +264,20 @@ def _attributes(files: Sequence[DataFile]) -> Iterator[tuple[str, str]]:
 
 
 def _second_copies(files: Sequence[DataFile]) -> Iterator[tuple[str, str]]:
-    """Yield what Megatron's --split-sentences and --partitions leave beside the whole."""
+    """Yield what Megatron's --split-sentences, --json-keys and --partitions leave beside the texts."""
     sizes = {file.name: file.size for file in files}
     parts: defaultdict[str, list[DataFile]] = defaultdict(list)
     for file in files:
         if file.name.endswith("_sentence.bin") and file.name.removesuffix("sentence.bin") + "document.bin" in sizes:
-            yield file.name, _COPY
+            yield file.name, COPY
+        elif file.name.endswith(".bin") and (key := _OTHER_KEY.fullmatch(file.name)):
+            if f"{key[1]}_text{key[2]}" in sizes:
+                yield file.name, _DESCRIPTION
         elif file.name.endswith((".bin", ".jsonl")) and (part := _PART.fullmatch(file.name)):
             parts[part[1] + part[2]].append(file)
     for whole, its_parts in parts.items():
         if len(its_parts) > 1 and size_of_all(its_parts) == sizes.get(whole):
-            yield from ((file.name, _COPY) for file in its_parts)
+            yield from ((file.name, COPY) for file in its_parts)
 
 
 def _labels(files: Sequence[DataFile]) -> Iterator[tuple[str, str]]:
@@ -228,8 +288,12 @@ def _labels(files: Sequence[DataFile]) -> Iterator[tuple[str, str]]:
         if is_token_file(file.name) and not _LABELS.fullmatch(file.name):
             inputs[file.size].add(_series_of(file))
     for file in named:
-        around = _LABELS.fullmatch(_series_of(file))
-        if around and any(name.startswith(around[1]) and name.endswith(around[2]) for name in inputs[file.size]):
+        if not (around := _LABELS.fullmatch(_series_of(file))):
+            continue
+        before, word, after = around.groups()
+        partners = [name for name in inputs[file.size] if name.startswith(before) and name.endswith(after)]
+        # "target" also names a domain or a language, whose shards are as large as the others'.
+        if any(word != "target" or "input" in name or name == before + after for name in partners):
             yield file.name, _MASK
 
 
@@ -243,7 +307,7 @@ def _tokenized_tables(path: Location, files: Sequence[DataFile], column: str) ->
     )
     tables = {file.name for file in files if file.name.endswith(".arrow") and file.name.startswith(folders)}
     if tables and any(kind_of(file.name) and not file.name.startswith(folders) for file in files):
-        yield from ((name, _COPY) for name in tables)
+        yield from ((name, COPY) for name in tables)
 
 
 def _other_arrays(path: Location, files: Sequence[DataFile]) -> Iterator[tuple[str, str]]:
@@ -286,13 +350,8 @@ def _descriptions(path: Location, files: Sequence[DataFile], column: str) -> Ite
             for file, fields in objects
             if fields and fields.keys().isdisjoint({*column.split(","), *_RECORD_FIELDS})
         }
-    data = (
-        size_of_all(file for file in files if file.name not in found and _is_prose_or_records(file.name))
-        if found
-        else 0
-    )
     # A large object may be the data, in a layout that is not read.
-    if data and size_of_all(file for file in files if file.name in found) < max(data, _SMALL_BYTES):
+    if found and _lie_beside_data(found, files):
         yield from ((name, _DESCRIPTION) for name in found)
 
 
@@ -304,10 +363,16 @@ def _scripts(path: Location, files: Sequence[DataFile]) -> Iterator[tuple[str, s
         return
     others = [file for file in files if file.name not in named and not is_companion(file.name)]
     data = size_of_all(file for file in others if _is_prose_or_records(file.name))
-    if data > (1 - STRAY_SHARE) * size_of_all(others):
+    if data > (1 - STRAY_SHARE) * size_of_all(others) and _lie_beside_data(named, files):
         texts = zip(programs, _inspect(path, programs, _head), strict=True)
         named |= {file.name for file, text in texts if _ABOUT_DATA.search(text or "")}
         yield from ((name, _SCRIPT) for name in named)
+
+
+def _lie_beside_data(names: Container[str], files: Sequence[DataFile]) -> bool:
+    """Return whether there is other data than these files, and they are not the bulk of it."""
+    data = size_of_all(file for file in files if file.name not in names and _is_prose_or_records(file.name))
+    return data > 0 and size_of_all(file for file in files if file.name in names) < max(data, _SMALL_BYTES)
 
 
 def _is_prose_or_records(name: str) -> bool:
@@ -325,6 +390,11 @@ def _base(file: DataFile) -> str:
 def _head(path: Location) -> str:
     with open_ranges(path) as file:
         return file.read(_READ_BYTES, 0).decode("utf-8-sig", "replace")
+
+
+def _unpacked_head(path: Location) -> bytes:
+    with open_bytes(path) as (file, _):
+        return file.read(_SMALL_BYTES)
 
 
 def _objects(path: Location, files: Sequence[DataFile]) -> list[dict[str, object]]:

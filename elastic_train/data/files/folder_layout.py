@@ -20,7 +20,7 @@ from fnmatch import fnmatchcase
 from typing import Any, NamedTuple
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.data.files.by_products import find_by_products
+from elastic_train.data.files.by_products import COPY, compressed_copies, find_by_products
 from elastic_train.data.files.folder_listing import STRAY_SHARE, DataFile, is_token_file, size_of_all, size_text
 from elastic_train.data.files.formats import COMPRESSED, SUFFIXES, FileKind, format_suffix, is_binary, kind_of
 from elastic_train.data.files.ranges import file_exists, location_of
@@ -169,6 +169,9 @@ class _FileChooser:
         kind = self.keep_format()
         if kind != "tokens":
             self._offer_tokens(path)
+            # Only now, since pattern or card may have chosen the archives.
+            if not self._selection.with_by_products and (copies := compressed_copies(path, self.files)):
+                self.keep(lambda file: file.name not in copies, COPY)
         return self.result(kind, split)
 
     def _offer_tokens(self, path: Location) -> None:

@@ -1,5 +1,6 @@
 """What tools write into a data folder is named and not read, and real data that looks like it is read."""
 
+import gzip
 import json
 import re
 import struct
@@ -40,7 +41,7 @@ WRITTEN = {
     "tokenizers": "tokenizer_config.json vocab.txt gpt2/gpt2-vocab.json gpt2/gpt2-merges.txt",
     "transformers": "out/training_args.bin out/all_results.json out/running_log.txt out/checkpoint-5/optimizer.bin "
     "pytorch_model-00001-of-00002.bin m/model.safetensors m/modeling_x.py m/merges.txt",
-    "torchtune and axolotl": f"logs/log_1712345678.txt last_run_prepared/{HASH}/data-00000-of-00001.arrow",
+    "axolotl": f"last_run_prepared/{HASH}/data-00000-of-00001.arrow",
     "datasets": "d/dataset_info.json d/tmpab3_x9kq d/indices.arrow d/1.0.0.incomplete/a.arrow",
     "W&B": "wandb/offline-run-20260101_120000-a1b2/files/requirements.txt",
     "our runs": " ".join(f"outputs/a/{name}" for name in f"{RUN} samples/reader_0.jsonl logs/controller.log".split()),
@@ -135,6 +136,70 @@ def test_arrays_that_shape_and_name_give_away(tmp_path: Path) -> None:
     assert names(tmp_path) == ["drug_labels.npy", "input_ids.npy", "rows.npy"]
 
 
+@pytest.mark.parametrize(
+    ("other", "target", "is_read"),
+    [
+        ("web_0", "target_0", True),
+        ("source", "target", True),
+        ("input_ids", "target_ids", False),
+        ("web", "web_target", False),
+        ("tokens", "targets", False),
+    ],
+)
+def test_a_target_may_be_a_domain(tmp_path: Path, other: str, target: str, is_read: bool) -> None:
+    np.save(tmp_path / other, IDS[:-1])
+    np.save(tmp_path / target, IDS[1:])
+
+    assert (f"{target}.npy" in names(tmp_path)) == is_read
+
+
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [
+        ("logs/log_1712345678.txt", "Step 1 | loss:2.5 lr:0.001 \n"),
+        ("merges.txt", "#version: 0.2\nt h\n"),
+        ("bert-vocab.txt", "[PAD]\n[unused0]\n"),
+        ("dict.en.txt", "the 99\n" * 20),
+    ],
+)
+def test_a_name_that_documents_have_too_is_told_by_the_beginning(tmp_path: Path, name: str, content: str) -> None:
+    write_named_files(tmp_path, name, f"texts/{name}")
+    (tmp_path / name).write_text(content)
+
+    assert names(tmp_path) == [f"texts/{name}"]
+
+
+def test_a_corpus_of_readmes_does_not_give_way_to_a_list_beside_it(tmp_path: Path) -> None:
+    for number in range(40):
+        write_text(write_named_files(tmp_path, "index.txt", f"{number}/readme.md") / f"{number}/readme.md")
+
+    assert len(names(tmp_path)) == 41
+
+
+def test_an_archive_is_left_out_beside_its_unpacked_content(tmp_path: Path) -> None:
+    content = write_records(tmp_path / "a.jsonl").read_bytes()
+    write_records(tmp_path / "rotated.jsonl")
+    for name, packed in {"a": content, "b": content, "rotated": content[: content.index(b"\n")]}.items():
+        (tmp_path / f"{name}.jsonl.gz").write_bytes(gzip.compress(packed))
+
+    assert source_in(tmp_path).left_out == "1 file with a second copy of the data (a.jsonl.gz)"
+    assert len(names(tmp_path, files="*.jsonl.gz")) == 3
+
+
+def test_the_files_that_a_delta_table_has_replaced_are_left_out(tmp_path: Path) -> None:
+    commits = ["+a +b +c +d=x%20y/e", "-a -c -d=x%20y/e +f", "+b -b +c"]
+    for number, commit in enumerate(commits):
+        actions = [{"add" if word[0] == "+" else "remove": {"path": f"{word[1:]}.parquet"}} for word in commit.split()]
+        write_named_files(tmp_path, name := f"_delta_log/{number:020}.json")
+        (tmp_path / name).write_text("\n".join(map(json.dumps, [{"commitInfo": {}}, *actions])))
+    write_named_files(tmp_path, *(f"{name}.parquet" for name in (*"abcf", "d=x y/e")))
+
+    assert set(by_products.find_by_products(tmp_path, list_folder(tmp_path), Selection())) == {
+        "a.parquet",
+        "d=x y/e.parquet",
+    }
+
+
 def test_tokens_that_resemble_an_index_are_read(tmp_path: Path) -> None:
     write_numpy(tmp_path / "price_index", DOCUMENTS)
     write_flat(tmp_path / "counting", [range(300)])
@@ -161,6 +226,7 @@ def test_megatrons_other_forms_of_the_same_data_are_left_out(tmp_path: Path) -> 
         write_megatron(tmp_path / f"web_{stem}_document", documents)
     write_megatron(tmp_path / "web_text_sentence", DOCUMENTS, sentence=9)
     write_megatron(tmp_path / "web_label_document", DOCUMENTS)
+    write_megatron(tmp_path / "web_url_document", DOCUMENTS[:9])
     write_megatron(tmp_path / "books_text_sentence", DOCUMENTS, sentence=9)
 
     assert names(tmp_path) == ["books_text_sentence.bin", "web_text_document.bin"]
@@ -220,6 +286,8 @@ def test_lists_and_programs_beside_texts_are_told_by_their_content(tmp_path: Pat
         "prepare.py readme.md download.sh main.c util.c",
         "vocab.txt merges.txt index.txt logs/day.txt cache/page.txt removed/scene.txt wandb/guide.txt",
         "events.jsonl metrics.jsonl data.json vocab.json stats/a.jsonl checkpoint-1/a.jsonl removed/posts.jsonl",
+        "log_1712345678.txt log_1712345999.txt dict.txt kept/RC_201901.txt",
+        "kept/RC_201901.jsonl removed/RC_201901.jsonl",
     ],
 )
 def test_documents_with_the_names_of_by_products_are_read(tmp_path: Path, corpus: str) -> None:
