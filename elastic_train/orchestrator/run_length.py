@@ -21,8 +21,8 @@ from elastic_train.config.mixture import training_sources
 from elastic_train.data.host_cache.corpus import tokenizer_folder
 from elastic_train.data.input_checks import check_tokenizer, with_holdout
 from elastic_train.data.mixing import count_text, epochs_text
-from elastic_train.data.resumed_data import resume_data
-from elastic_train.data.run_data import data_of, pin_data
+from elastic_train.data.resumed_data import resume_data, tokens_read
+from elastic_train.data.run_data import RunData, data_of, pin_data
 from elastic_train.data.sources import Source, check_source, find_training_sources
 from elastic_train.orchestrator.resume import names_checkpoint
 from elastic_train.orchestrator.resume_candidates import history, is_checkpoint, resumed_run
@@ -93,20 +93,16 @@ class RepeatedLengths:
         return length_of(config, config.training.epochs, self._sizes[data])
 
 
-def source_sizes(config: RunConfig, checkpoint: Checkpoint | None = None) -> list[int]:
+def source_sizes(config: RunConfig, resumed: RunData | None = None) -> list[int]:
     """Return the tokens in an epoch of each source that the run reads. Raises as ``find_length`` does.
 
     Args:
-        checkpoint: the one that is resumed, which decides the files and the chat template.
+        resumed: the data of a resumed run, which has the files and the chat template that it began with.
     """
     # The imports take a quarter of a second.
     from elastic_train.data.size_estimate import estimated_sizes
 
-    if checkpoint is None:
-        sources = _read_sources(find_training_sources(config))
-    else:
-        data, _ = resume_data(config, pin_data(config, resumes=True), checkpoint.path, checkpoint.info.origin)
-        sources = _read_sources(data.training)
+    sources = _read_sources(resumed.training if resumed else find_training_sources(config))
     for source in sources:
         check_source(source)
     check_tokenizer(config.model.hf_assets_path)
@@ -165,11 +161,18 @@ def _resumed_length(config: RunConfig, resume: Location) -> Length:
     old_tokens, tokens = _step_tokens(old_config or config), _step_tokens(config)
 
     def counted() -> Length:
-        checkpoint, done = _likely_checkpoint(config, resume), None
-        if checkpoint is not None:
-            info = checkpoint.info
-            done = _Progress(info.step, info.step * old_tokens if info.tokens is None else info.tokens)
-        return length_of(config, epochs, source_sizes(config, checkpoint), done)
+        if (checkpoint := _likely_checkpoint(config, resume)) is None:
+            return length_of(config, epochs, source_sizes(config))
+        info = checkpoint.info
+        data, _ = resume_data(config, pin_data(config, resumes=True), checkpoint.path, info.origin)
+        read = info.step * old_tokens if info.tokens is None else info.tokens
+        if len(sources := _read_sources(data.training)) < len(data.training):
+            # A source that has lost its weight is no part of an epoch. The import takes seconds.
+            from elastic_train.replica.checkpoint.tensor_files import tensor_reader
+
+            by_section = tokens_read(config, data, checkpoint.path, tensor_reader(checkpoint.path))
+            read = sum(by_section[source.selection.section] for source in sources)
+        return length_of(config, epochs, source_sizes(config, data), _Progress(info.step, read))
 
     if earlier.steps is None or earlier.epochs != epochs:
         return counted()

@@ -219,6 +219,18 @@ def test_a_resume_counts_only_the_files_that_the_run_began_with(start, call):
     assert "has made 1 epoch by step 100" in call("run", "--resume", "first", "--training.epochs", 1).err
 
 
+def test_a_resume_on_other_data_does_not_count_what_it_has_read_of_the_old(start, monkeypatch):
+    start("run", FILE, "--training.steps", 100, "--run_dir", "first")
+    save("first", 100, 1000)
+    monkeypatch.setattr("elastic_train.data.position.stored_samples", lambda *_: [1000])
+    write_sequences("code", 500)
+    sources = '[{dataset = "code.npy"}, {dataset = "web.npy", weight = 0}]'
+
+    resumed = start("run", "--resume", "first", "--training.epochs", 2, "--training.sources", sources)
+
+    assert resumed.config.training.steps == 100 + 100
+
+
 def test_a_job_counts_the_steps_where_it_runs_and_ends_at_them(start, call, monkeypatch):
     monkeypatch.setattr(commands, "sbatch", lambda script, environment: "5")
     monkeypatch.setattr("elastic_train.orchestrator.scheduler.slurm.controller_job.check_scheduler", lambda _: None)
