@@ -12,7 +12,6 @@ This module only decides: it reads nothing, and imports nothing heavy.
 
 from __future__ import annotations
 
-import unicodedata
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
@@ -24,6 +23,7 @@ from elastic_train.config import RunConfig
 from elastic_train.config.validation_checks import names_held_out_data
 from elastic_train.data.sources import Source
 from elastic_train.data.tokenization.rendered import visible_text
+from elastic_train.data.tokenization.tokenizer import FOLDS
 
 KEY = "validation.holdout"
 SEQUENCES = 128
@@ -59,14 +59,14 @@ class Holdout:
     rows: tuple[int, ...] = ()
     """Indices of the held-out documents in the dataset's order."""
     text_share: float = 0.0
-    composes: bool = False
-    """Whether texts are compared in Unicode's composed form, into which many tokenizers bring them."""
+    folds: tuple[str, ...] = ()
+    """As ``Source.folds``."""
 
     def holds(self, text: str) -> bool:
         """Return whether a document is held out."""
         if self.documents is not None:
-            return _hash(text, self.composes) in self.hashes
-        return _hash(text, self.composes) < self.share * 2**64
+            return _hash(text, self.folds) in self.hashes
+        return _hash(text, self.folds) < self.share * 2**64
 
     def note(self, config: RunConfig, source: Source) -> str:
         """Tell the user what is held out of a dataset, and how it is evaluated."""
@@ -118,18 +118,18 @@ NONE_FOUND = Holdout(share=0.0)
 """Of a dataset that has many, if the share is too small to take one of those that were searched."""
 
 
-def choose(texts: Iterable[str], share: float, budget: int, *, composes: bool = True) -> Holdout:
+def choose(texts: Iterable[str], share: float, budget: int, folds: tuple[str, ...] = ()) -> Holdout:
     """Return what is held out of a dataset.
 
     Args:
         texts: all its documents, in order. They are read until there are more than ``FEW``, of which the share holds
             out some but not all; or ``budget`` characters.
     """
-    by_share, sides = Holdout(share=share, composes=composes), set[bool]()
+    by_share, sides = Holdout(share=share, folds=folds), set[bool]()
     hashes, chars = list[int](), Counter[int]()
     for text in texts:
         if len(hashes) <= FEW:
-            hashes.append(_hash(text, composes))
+            hashes.append(_hash(text, folds))
             chars[hashes[-1]] += len(visible_text(text).strip())
         if len(sides) < 2 and text.strip():
             sides.add(by_share.holds(text))
@@ -168,7 +168,7 @@ def sample(regions: Sequence[Iterable[str]], holdout: Holdout, budget: int) -> l
         read = kept = 0
         for text in region:
             if holdout.holds(text) and text.strip():
-                texts_by_hash[_hash(text, holdout.composes)] = text
+                texts_by_hash[_hash(text, holdout.folds)] = text
                 kept += len(text)
             read += max(len(text), _RECORD_COST)
             if holdout.documents is None and (read * len(regions) > budget or kept * len(regions) > _SAMPLE_CHARS):
@@ -176,9 +176,10 @@ def sample(regions: Sequence[Iterable[str]], holdout: Holdout, budget: int) -> l
     return [texts_by_hash[text_hash] for text_hash in sorted(texts_by_hash)]
 
 
-def _hash(document: str, composes: bool) -> int:
+def _hash(document: str, folds: Iterable[str]) -> int:
     text = visible_text(document).strip()
-    text = unicodedata.normalize("NFC", text) if composes else text
+    for name in folds:
+        text = FOLDS[name](text)
     return xxhash.xxh3_64_intdigest(text.encode(errors="surrogatepass"))
 
 

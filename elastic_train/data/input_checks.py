@@ -42,7 +42,7 @@ from elastic_train.data.sources import (
     texts_in,
     with_template,
 )
-from elastic_train.data.tokenization.tokenizer import Tokenizer, refuse_bare_vocabulary, try_tokenizer
+from elastic_train.data.tokenization.tokenizer import Tokenizer, folds_of, refuse_bare_vocabulary, try_tokenizer
 
 _TRIAL_FILES = 4
 _TRIAL_RECORDS = 16
@@ -112,13 +112,14 @@ def preview_holdout(config: RunConfig, training: Source) -> Holdout:
         return Holdout(share=share)
     try:
         reader = _with_template(config, training).reader()
+        folds = training.folds if training.key else folds_of(config.model.hf_assets_path)
     except EnvironmentProblem:
         # The checks of the tokenizer report that.
         return Holdout(share=share)
     paths = spread_files(training, len(training.files))
     with name_bad_encodings(training):
         texts = (text for path in paths for text in texts_in(reader, path, _PREVIEW_ROWS))
-        return choose(texts, share, _PREVIEW_CHARS, composes=not training.as_earlier_release)
+        return choose(texts, share, _PREVIEW_CHARS, folds)
 
 
 def has_nothing_to_evaluate(config: RunConfig, training: Sequence[Source]) -> bool:

@@ -70,7 +70,7 @@ def preview_of(source: Source) -> Preview:
         EnvironmentProblem: a file cannot be read, or a record is malformed.
     """
     # One command asks several times, with other settings that do not change what is read.
-    return _read(replace(source, key="", holdout=0.0, weights=(), seed=None, shards=0, first_readers=0))
+    return _read(replace(source, key="", holdout=0.0, folds=(), weights=(), seed=None, shards=0, first_readers=0))
 
 
 @lru_cache(maxsize=4)

@@ -215,6 +215,7 @@ def _resume_source(before: Source, now: Source, refusal: str, listing: Location)
         raise ConfigError(f"{refusal} other data: {', '.join(keys)}; give it the same data")
     now = replace(
         _read_as(before, now),
+        folds=before.folds,
         seed=before.seed,
         shards=before.shards,
         first_readers=before.first_readers,

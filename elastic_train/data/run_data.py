@@ -19,7 +19,7 @@ from elastic_train.data.files.ranges import location_of
 from elastic_train.data.host_cache.corpus import corpus_name, tokenizer_folder
 from elastic_train.data.selection import TEXT_COLUMN, VALIDATION, Selection
 from elastic_train.data.sources import Source, find_training_sources, source_of, with_template
-from elastic_train.data.tokenization.tokenizer import Tokenizer
+from elastic_train.data.tokenization.tokenizer import Tokenizer, folds_of
 from elastic_train.storage.store_path import Location
 
 DATA_FILE = "data.json"
@@ -84,13 +84,15 @@ def pin_data(config: RunConfig, *, resumes: bool = False) -> RunData:
     readers = readers_of(config)
     shards = -(-training.dataloader.virtual_shards // readers) * readers
 
+    folds = folds_of(config.model.hf_assets_path) if config.validation.holdout else ()
+
     def pinned(source: Source) -> Source:
         return replace(with_template(pin_source(source), folder), begins_as_prompts=True)
 
     return replace(
         data,
         training=tuple(
-            replace(pinned(source), seed=training.shuffle_seed, shards=shards, first_readers=readers)
+            replace(pinned(source), seed=training.shuffle_seed, shards=shards, first_readers=readers, folds=folds)
             for source in data.training
         ),
         validation=None if data.validation is None else pinned(data.validation),
@@ -222,4 +224,5 @@ def _stored_source(stored: dict[str, Any]) -> Source:
         weights=tuple((step, weight) for step, weight in source.weights),
         named_tokens=tuple((key, token) for key, token in source.named_tokens),
         added_tokens=tuple(source.added_tokens),
+        folds=tuple(source.folds),
     )

@@ -110,14 +110,16 @@ class Source:
     """Of conversations, likewise: what rendering them needs of the tokenizer (``with_template``)."""
 
     as_earlier_release: bool = False
-    """Whether it is read as up to release 0.3: one column, whose conversations go to the template unchecked. The
-    holdout then compares the stored texts."""
+    """Whether it is read as up to release 0.3: one column, whose conversations go to the template unchecked."""
 
     begins_as_prompts: bool = False
     """Whether a text gets a begin token only if prompts do. In the runs of earlier releases each text gets one."""
 
     holdout: float = 0.0
     """Of training data: the share of its documents that is held out."""
+
+    folds: tuple[str, ...] = ()
+    """Of such data, once a run has pinned it: what the tokenizer makes equal (``folds_of``), and so are copies."""
 
     weights: tuple[tuple[int, float], ...] = ((0, 1.0),)
     """Of training data: inner steps, ascending from 0, each with the weight in the mixture from then on."""
@@ -163,7 +165,7 @@ class Source:
 
     @property
     def cache_key(self) -> str:
-        """Return what identifies its documents once they are converted, and which of them are copies."""
+        """Return what identifies its documents once they are converted."""
         rules = [self.as_earlier_release, self.chat_template, self.named_tokens, self.added_tokens]
         return f"{self.key}-{xxhash.xxh3_64_hexdigest(json.dumps(rules).encode())}"
 

@@ -50,14 +50,17 @@ class HeldOut(NamedTuple):
 def home_of(source: Source) -> Path:
     """Return the folder of a pinned dataset's record in this host's cache."""
     origin = [] if source.is_local else [source.name, source.path, source.selection.settings()]
-    name = xxhash.xxh3_128_hexdigest(json.dumps([source.kind, source.cache_key, *origin, source.holdout]).encode())
+    name = xxhash.xxh3_128_hexdigest(
+        json.dumps([source.kind, source.cache_key, *origin, source.holdout, source.folds]).encode()
+    )
     return cache_folder() / "holdout" / f"{name}-{_FORMAT_VERSION}"
 
 
 def read(folder: Path) -> HeldOut:
     """Return what ``write`` has stored."""
     stored = json.loads((folder / _RULE).read_text(encoding="utf-8"))
-    holdout = Holdout(**stored | {"hashes": frozenset(stored["hashes"]), "rows": tuple(stored["rows"])})
+    lists = {"hashes": frozenset(stored["hashes"]), "rows": tuple(stored["rows"]), "folds": tuple(stored["folds"])}
+    holdout = Holdout(**stored | lists)
     return HeldOut(holdout, folder / _SAMPLE)
 
 
@@ -70,7 +73,7 @@ def write(
         all_texts: returns all its texts in order.
         regions, budget: as for ``holdout.sample``.
     """
-    holdout, texts = choose(all_texts(), source.holdout, budget, composes=not source.as_earlier_release), list[str]()
+    holdout, texts = choose(all_texts(), source.holdout, budget, source.folds), list[str]()
     if holdout.share:
         texts = sample(regions if holdout.documents is None else [all_texts()], holdout, budget)
         holdout = holdout if texts else NONE_FOUND

@@ -137,7 +137,7 @@ def ensure_counted(
 
     chat = [seq_len] if source.is_chat else []
     identity = xxhash.xxh3_128_hexdigest(
-        json.dumps([source.cache_key, tokenizer, source.holdout, source.shards, *chat]).encode()
+        json.dumps([source.cache_key, tokenizer, source.holdout, source.folds, source.shards, *chat]).encode()
     )
     entry = create_once(cache_folder() / "counts" / f"{identity}-{_FORMAT_VERSION}", count, progress)
     starts = np.fromfile(entry / _STARTS, "<i8").reshape(-1, 2) if (entry / _STARTS).exists() else None

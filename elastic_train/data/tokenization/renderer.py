@@ -115,7 +115,10 @@ class Renderer:
         if self._habits is not None and len(segments.parts) > 1:
             found.append(RecordFinding(FindingKind.WITHOUT_TEMPLATE))
         has_begin = self._begin_token is not None and text.startswith(self._begin_token)
-        return Rendered(text, spans, add_bos=not has_begin, add_eos=not text.endswith(self._end_token))
+        # Written out or added, the end token must give the same document, or the holdout would miss a copy.
+        text = text.removesuffix(self._end_token)
+        spans = [Span(start, min(end, len(text))) for start, end in spans]
+        return Rendered(text, spans, add_bos=not has_begin, add_eos=True)
 
     def _chat(self, conversation: Conversation, found: list[RecordFinding]) -> Rendered:
         if self._habits is None:

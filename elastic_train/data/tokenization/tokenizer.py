@@ -13,9 +13,10 @@ import json
 import operator
 import re
 import shlex
-from collections.abc import Iterator, Mapping
+import unicodedata
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -59,6 +60,14 @@ _USUAL_ENDS = ("<|end_of_text|>", "<|endoftext|>", "</s>", "<eos>", "<|im_end|>"
 _SAMPLE = (
     "  It's 2024, WE'LL pay $1,234.50.\r\n\n1.\tdef f(x_1):\n\n2        return x.y  # gru\u0308n, \ufb01ne, 中文 😀"
 )
+FOLDS: dict[str, Callable[[str], str]] = {
+    "NFC": partial(unicodedata.normalize, "NFC"),
+    "NFKC": partial(unicodedata.normalize, "NFKC"),
+    "case": str.lower,
+    "spaces": lambda text: " ".join(text.split()),
+}
+"""What tokenizers commonly do to a text first. Calling a tokenizer's own normalizer would slow the reading."""
+_UNFOLDED = "The \ufb01ne  gru\u0308n\none"
 _REFUSED_LOSS = 0.25
 _NOTED_LOSS = 0.01
 _NOT_EXPORTED = ("auto_map", "add_bos_token", "add_eos_token")
@@ -179,6 +188,19 @@ def special_tokens(config: Mapping[str, Any]) -> dict[str, str]:
 def added_tokens(tokenizer: tokenizers.Tokenizer) -> list[str]:
     """Return the tokens that a text can spell out, and that may therefore end a turn."""
     return [token.content for token in tokenizer.get_added_tokens_decoder().values() if token.content.strip()]
+
+
+def folds_of(hf_assets_path: str) -> tuple[str, ...]:
+    """Return those of ``FOLDS`` that change no token with the tokenizer in a folder. The embedded one has none."""
+    if not hf_assets_path:
+        return ()
+    Tokenizer.read(hf_assets_path)
+    tokenizer = load_tokenizer(Path(hf_assets_path).expanduser())
+    try:
+        ids = tokenizer.encode(_UNFOLDED).ids
+        return tuple(name for name, fold in FOLDS.items() if tokenizer.encode(fold(_UNFOLDED)).ids == ids)
+    except Exception:  # tokenizers raises no narrower class. One without an unknown token fails on foreign letters.
+        return ()
 
 
 def _missing(name: str, folder: Path) -> str:

@@ -76,7 +76,7 @@ def translate(
     training, parallelism, on_cpu = config.training, config.parallelism, titan_fixes.DEVICE.kind == "cpu"
     if problem := machine_problem(config, accelerated=not on_cpu):
         raise ConfigError(problem)
-    spec = _spec(config.model, seed=(config.debug.seed or 0) if new_weights else None)
+    spec = _spec(config.model, seed=(config.debug.seed or 0) if new_weights else None, roles_by_place=roles_by_place)
     if on_cpu and training.mixed_precision_param != "float32":
         logger.info("training in float32: bfloat16 has no fast kernels on a CPU")
     loss = SummedLoss.Config(global_vocab_size=spec.model.vocab_size, function=training.loss)
@@ -142,9 +142,9 @@ def translate(
     )
 
 
-def _spec(model: ModelConfig, *, seed: int | None) -> ModelSpec:
+def _spec(model: ModelConfig, *, seed: int | None, roles_by_place: bool) -> ModelSpec:
     if is_wrapped(model):
-        return wrapped_spec(model, seed=seed)
+        return wrapped_spec(model, seed=seed, roles_by_place=roles_by_place)
     return model_spec(
         shape_of(model), seed=seed, balance_step=model.load_balance_coeff, masks_documents=bool(model.mask_documents)
     )

@@ -46,13 +46,15 @@ PREFIX = "module."
 """Of the module's own names in a checkpoint. Without it they could collide with the checkpoint's sections."""
 
 
-def wrapped_spec(model: ModelConfig, *, seed: int | None) -> ModelSpec:
+def wrapped_spec(model: ModelConfig, *, seed: int | None, roles_by_place: bool = False) -> ModelSpec:
     """Return the spec of a wrapped model whose sizes are known. ``seed`` is as for ``model_spec``."""
     assert model.vocab_size is not None, "the inspection has found it"
     return ModelSpec(
         name=model.name,
         flavor="",
-        model=WrappedModel.Config(settings=model, seed=seed, vocab_size=model.vocab_size),
+        model=WrappedModel.Config(
+            settings=model, seed=seed, vocab_size=model.vocab_size, roles_by_place=roles_by_place
+        ),
         parallelize_fn=_parallelize,
         pipelining_fn=None,
         post_optimizer_build_fn=None,
@@ -68,6 +70,8 @@ class WrappedModel(BaseModel):
         settings: ModelConfig
         seed: int | None
         vocab_size: int
+        roles_by_place: bool = False
+        """As ``Incarnation.roles_by_place``. Such a run keeps the layers by which its fragments were cut."""
 
         def update_from_config(self, **_: object) -> None:
             """Nothing in the module depends on the trainer's config."""
@@ -84,7 +88,7 @@ class WrappedModel(BaseModel):
         for parameter in self.module.parameters():
             parameter.data = parameter.data.to(torch.get_default_dtype())
         # In a list, or it would be a second child.
-        self._layer_list = [layer_list(self.module, config.settings)]
+        self._layer_list = [layer_list(self.module, config.settings, by_size=config.roles_by_place)]
         path = next((path for path, part in self.named_modules() if part is self._layer_list[0]), "")
         self.layers_prefix = f"{path}."
         """Begins the names of the layers' parameters."""

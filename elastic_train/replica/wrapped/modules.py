@@ -91,11 +91,11 @@ def logits_of(
     return logits
 
 
-def layer_list(module: nn.Module, model: ModelConfig) -> nn.Module:
+def layer_list(module: nn.Module, model: ModelConfig, *, by_size: bool = False) -> nn.Module:
     """Return the container of the model's layers; an empty one if it has none.
 
     That is the largest whose members can be called, and share no parameter with another part of the model. In a model
-    of transformers the text model's comes before that of a vision encoder, which may be larger.
+    of transformers the text model's comes before that of a vision encoder, which may be larger, unless ``by_size``.
     """
     uses = _uses(module)
 
@@ -110,7 +110,7 @@ def layer_list(module: nn.Module, model: ModelConfig) -> nn.Module:
 
     def size(container: nn.Module) -> tuple[bool, int]:
         parameters = [*container.parameters()]
-        is_for_text = model.name == TRANSFORMERS and any(parameter.requires_grad for parameter in parameters)
+        is_for_text = model.name == TRANSFORMERS and not by_size and any(one.requires_grad for one in parameters)
         return is_for_text, sum(parameter.numel() for parameter in parameters)
 
     return max((nn.ModuleList(), *filter(holds_layers, module.modules())), key=size)

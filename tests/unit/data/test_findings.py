@@ -2,11 +2,11 @@
 
 import gzip
 import json
-import unicodedata
 from dataclasses import replace
 
 import numpy as np
 import pytest
+from tokenizers import Regex, Tokenizer, normalizers
 
 from elastic_train.config import EnvironmentProblem, ValidationConfig
 from elastic_train.data import preview
@@ -109,8 +109,11 @@ def test_a_late_rejected_conversation_is_an_error_in_small_data_and_left_out_of_
     assert trained(config) == ["<turn>user:Q<end><turn>assistant:«A<end>»"]
 
 
-def held_out_rows(tmp_path, rows, template=PLAIN):
+def held_out_rows(tmp_path, rows, template=PLAIN, normalizer=None):
     config = replace(chat_config(tmp_path, rows, template), validation=ValidationConfig(holdout=0.2))
+    tokenizer = Tokenizer.from_file(file := f"{config.model.hf_assets_path}/tokenizer.json")
+    tokenizer.normalizer = normalizer
+    tokenizer.save(file)
     (source,) = pin_data(config).training
     holdout = ensure_holdout(source, print).holdout
     assert holdout == preview_holdout(config, source)
@@ -132,8 +135,26 @@ def test_conversations_that_give_the_same_tokens_are_held_out_together(tmp_path)
     assert held_out == {4 * (number // 4) + copy for number in held_out for copy in range(4)}
 
 
-def test_texts_in_two_forms_of_unicode_are_held_out_together(tmp_path):
-    rows = [{"text": unicodedata.normalize(form, f"grün {n} " * 20)} for n in range(100) for form in ("NFC", "NFD")]
+@pytest.mark.parametrize(
+    ("normalizer", "one", "other"),
+    [
+        (normalizers.NFC(), "gr\u00fcn", "gru\u0308n"),
+        (normalizers.NFKC(), "\ufb01ne", "fine"),
+        (normalizers.Lowercase(), "Fine", "fine"),
+        (normalizers.Replace(Regex(r"\s+"), " "), "a\n b", "a b"),
+    ],
+)
+@pytest.mark.parametrize("is_normalized", [True, False])
+def test_texts_are_held_out_together_if_the_tokenizer_makes_them_equal(tmp_path, normalizer, one, other, is_normalized):
+    rows = [{"text": f"{word} {number} " * 20} for number in range(100) for word in (one, other)]
+
+    held_out = held_out_rows(tmp_path, rows, normalizer=normalizer if is_normalized else None)
+
+    assert (held_out == {number ^ 1 for number in held_out}) == is_normalized
+
+
+def test_a_completion_is_a_copy_of_itself_with_the_end_token(tmp_path):
+    rows = [{"prompt": f"{number} " * 30, "completion": "A" + end} for number in range(100) for end in ("", "<end>")]
 
     held_out = held_out_rows(tmp_path, rows)
 
@@ -146,7 +167,7 @@ def test_a_run_of_an_earlier_release_keeps_its_samples_and_masks(tmp_path):
     data = pin_data(config)
     assert from_json(to_json(data)) == data
     stored = json.loads(to_json(data))
-    for key in ("as_earlier_release", "named_tokens", "added_tokens"):
+    for key in ("as_earlier_release", "named_tokens", "added_tokens", "folds"):
         del stored["datasets"][0][key]
     (tmp_path / DATA_FILE).write_text(json.dumps(stored))
 

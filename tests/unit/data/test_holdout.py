@@ -155,7 +155,7 @@ def test_the_search_of_endless_data_ends_and_takes_from_every_region(monkeypatch
         return (f"{region} {number} " + "x" * 1000 for number in range(ALL))
 
     chosen = choose(endless(0), 0.01, 100_000)
-    assert chosen == Holdout(share=0.01, composes=True)
+    assert chosen == Holdout(share=0.01)
     assert {text[0] for text in sample([*map(endless, range(4))], chosen, 4_000_000)} == set("0123")
     monkeypatch.setattr(holdout, "_SAMPLE_CHARS", 8000)
     assert len(sample([*map(endless, range(4))], chosen, ALL)) == 8

@@ -10,6 +10,7 @@ from torch import nn
 from elastic_train.config import ModelConfig, load_config
 from elastic_train.replica.titan.muon import Muon
 from elastic_train.replica.titan.translate import translate
+from elastic_train.replica.wrapped.model import wrapped_spec
 from elastic_train.replica.wrapped.roles import Role, roles_of
 from tests.support.published_models import SIZES
 
@@ -101,3 +102,17 @@ def test_muon_has_the_output_layer_only_in_a_run_that_began_so(roles_by_place: b
 
     assert isinstance(muon, Muon)
     assert muon.param_groups[0]["param_names"] == [f"module.{number}.weight" for number in of_muon]
+
+
+@pytest.mark.parametrize(("roles_by_place", "prefix"), [(False, "module.text."), (True, "module.vision.")])
+def test_a_run_that_began_with_the_larger_vision_layers_keeps_them(roles_by_place, prefix, monkeypatch):
+    module = nn.Module()
+    module.vision = nn.ModuleList([nn.Linear(8, 8)]).requires_grad_(False)
+    module.text = nn.ModuleList([nn.Linear(2, 2)])
+    monkeypatch.setattr("elastic_train.replica.wrapped.model.empty_module", lambda _: module)
+    for name in ("separates_documents", "mask_only_the_balance", "needs_autocast"):
+        monkeypatch.setattr(f"elastic_train.replica.wrapped.model.{name}", lambda _: False)
+
+    spec = wrapped_spec(ModelConfig(name="transformers", vocab_size=2), seed=0, roles_by_place=roles_by_place)
+
+    assert spec.model.build().layers_prefix == prefix
