@@ -59,6 +59,8 @@ from elastic_train.tools.planning.memory import needed_on_host
 _LARGE_DIM = 1024
 """From this width on, a model gets settings for accelerators."""
 _NODE_GPUS = 8
+_LONGEST_ON_CPU, _LONGEST_ON_GPU = 1024, 8192
+"""Of a sequence, unless the user names its length."""
 _EPOCHS = 2
 """Of a trained model, as in Tulu 3 (arXiv 2411.15124). With more, a model tends to memorize small data."""
 _FEWEST_FOR_GRACE = 3
@@ -92,6 +94,7 @@ class InitAnswers:
     steps: int | None = None
     epochs: float | None = None
     """If set, the config has these, and ``steps`` are only what its intervals are fitted to."""
+    seq_len: int | None = None
     hosts: str = ""
     partition: str = ""
     image: str = ""
@@ -198,8 +201,23 @@ def first_config(answers: InitAnswers) -> FirstConfig:
     check_store(answers)
     check_data(answers)
     model = _model_of(answers)
-    answers, notes = _with_length(answers, model)
+    answers, notes = _with_length(_with_seq_len(answers, model), model)
     return _config_for(answers, model._replace(notes=[*model.notes, *notes]))
+
+
+def _with_seq_len(answers: InitAnswers, model: _Model) -> InitAnswers:
+    """Return the answers with a sequence that holds the longest conversation, as far as is usual on such machines."""
+    from elastic_train.data.size_estimate import longest_conversation
+
+    if answers.seq_len or not (answers.weights or answers.tokenizer):
+        return answers
+    if any(map(answers.is_elsewhere, (*answers.data, answers.tokenizer))):
+        return answers
+    config = _config_of(_entries(answers, model), model)
+    longest = longest_conversation(find_training_sources(config), Path(config.model.hf_assets_path))
+    most = min(_LONGEST_ON_GPU if _gpus(answers, model) else _LONGEST_ON_CPU, shape_of(model.settings).positions)
+    fitting = min(1 << max(0, longest - 1).bit_length(), most)
+    return replace(answers, seq_len=fitting) if fitting > config.training.seq_len else answers
 
 
 def _with_length(answers: InitAnswers, model: _Model) -> tuple[InitAnswers, list[str]]:
@@ -368,8 +386,11 @@ def _training(answers: InitAnswers, model: _Model) -> Iterator[_Entry]:
     steps = answers.steps or recipe.steps
     yield from _data(answers.sources())
     yield _Entry(STEPS, steps)
-    yield _Entry("training.seq_len", recipe.seq_len)
-    yield _Entry("training.local_batch_size", recipe.batch, "Sequences of each rank in one step.")
+    seq_len = answers.seq_len or recipe.seq_len
+    yield _Entry("training.seq_len", seq_len)
+    # The memory of a step goes by its tokens.
+    batch = max(1, recipe.batch * recipe.seq_len // seq_len)
+    yield _Entry("training.local_batch_size", batch, "Sequences of each rank in one step.")
     yield _Entry("optimizer.lr", float(f"{recipe.lr:.1e}"), "A starting value.")
     yield _Entry("optimizer.decay_norms_and_embeddings", False)
     yield _Entry("lr_scheduler.warmup_steps", max(1, min(1000, steps // 10)))

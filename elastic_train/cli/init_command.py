@@ -103,6 +103,12 @@ class _Family(click.Choice[str]):
     metavar="N",
     help="Passes over the data, in place of --steps. [default: 2 with --weights and --data, if its size is known]",
 )
+@click.option(
+    "--seq_len",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="Tokens in a sequence. [default: by size, and longer if conversations need it]",
+)
 @click.option("--hosts", metavar="A,B,...", help="ssh: the hosts.")
 @click.option("--partition", help="slurm: the partition.")
 @click.option("--image", help="kubernetes, skypilot: container image with elastic_train.")

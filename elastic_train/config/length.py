@@ -44,10 +44,10 @@ def choose_length_key(file: Layer, flags: Layer) -> Layer:
 
 
 def warmup_notes(config: RunConfig) -> Iterator[str]:
-    """Yield a note if the warm-up takes the whole run. A config with epochs does not show that."""
+    """Yield a note if the warm-up takes most of the run. A config with epochs does not show that."""
     schedule, steps = config.lr_scheduler, config.training.steps
-    if schedule.total_steps is None and schedule.warmup_steps >= steps > 1:
+    if schedule.total_steps is None and 2 * schedule.warmup_steps > steps > 1:
         yield (
-            f"{setting_text(config, 'lr_scheduler.warmup_steps')} takes all {steps} steps of the run, so the learning "
-            f"rate only rises: set it to about {max(1, steps // 10)}"
+            f"{setting_text(config, 'lr_scheduler.warmup_steps')} takes most of the run's {steps} steps, so the "
+            f"learning rate is too low: set it to about {max(1, steps // 10)}"
         )

@@ -32,16 +32,16 @@ class FindingKind(StrEnum):
     OTHERS_IN_LOSS = auto()
     ANSWER_OUTSIDE_LOSS = auto()
     EMPTY_ANSWER = auto()
+    UNKNOWN_TOKEN = auto()
     STOP_ADDED = auto()
     NO_STOP = auto()
     STOP_IN_TEXT = auto()
 
 
-_OTHER_TEMPLATE = "put a template that does into the tokenizer's chat_template.jinja"
 _NOTES = {
     FindingKind.REJECTED: "{share} cannot be used, and are left out; {first}: {detail}",
     FindingKind.NO_ANSWER: "{share} have no answer to train on, and are left out (first: {first})",
-    FindingKind.NO_QUESTION: "{share} have an empty {details}, so their answer is learned without it (first: {first})",
+    FindingKind.NO_QUESTION: "{share} have no question, so their answer is learned without one (first: {first})",
     FindingKind.OTHER_ROLE: (
         '{share} have messages of the role {details}, which count in no loss: give answers the role "assistant"'
     ),
@@ -65,7 +65,7 @@ _NOTES = {
     ),
     FindingKind.CALLS_NOT_PRINTED: (
         "{share} have tool calls that the chat template does not print, so those messages are kept out of the loss: "
-        f"to teach the calls, {_OTHER_TEMPLATE}"
+        "to teach the calls, use a copy of the tokenizer's files with a chat_template.jinja that prints them"
     ),
     FindingKind.NOT_PRINTED: (
         "{share} have parts that the chat template does not print, so the model never sees them: {details} (first: "
@@ -85,6 +85,10 @@ _NOTES = {
         "enclose them in {{% generation %}} and {{% endgeneration %}}"
     ),
     FindingKind.EMPTY_ANSWER: "{share} have an empty answer, which teaches the model to say nothing (first: {first})",
+    FindingKind.UNKNOWN_TOKEN: (
+        "{share} teach to write {details} as ordinary text, since the tokenizer lacks these tokens of the chat "
+        "template: use a template that was made for this tokenizer"
+    ),
     FindingKind.STOP_ADDED: (
         "{share} get {details} behind their last answer, since the chat template ends it with no stop token"
     ),

@@ -112,9 +112,10 @@ def preview_holdout(config: RunConfig, training: Source) -> Holdout:
         return Holdout(share=share)
     try:
         reader = _with_template(config, training).reader()
+        check_tokens(config, training, previews=False)
         folds = training.folds if training.key else folds_of(config.model.hf_assets_path)
     except EnvironmentProblem:
-        # The checks of the tokenizer report that.
+        # The checks of the tokenizer and of the conversations report that.
         return Holdout(share=share)
     paths = spread_files(training, len(training.files))
     with name_bad_encodings(training):

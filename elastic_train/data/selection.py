@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
 from elastic_train.config import TrainingConfig, ValidationConfig
@@ -51,11 +51,12 @@ class Selection:
         values = {"column": self.column, "split": self.split, "subset": self.subset, "files": self.files}
         return {f"{self.key}_{name}": value for name, value in values.items()}
 
-    def lacks_column(self, noun: str, present: Iterable[str]) -> str:
+    def lacks_column(self, noun: str, present: Collection[str]) -> str:
         """Return the error text for a record or table that has other fields than the selected one."""
         others = f" but {names}" if (names := listed(present)) else ""
+        missing = [name for name in map(str.strip, self.column.split(",")) if name not in present] or [self.column]
         return (
-            f'no "{self.column}" {noun}{others}: set {self.key}_column to the one with the text, or to those of a '
+            f'no "{missing[0]}" {noun}{others}: set {self.key}_column to the one with the text, or to those of a '
             "question and its answer, with a comma between them"
         )
 

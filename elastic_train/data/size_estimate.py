@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -20,6 +21,7 @@ from elastic_train.data.tokenization.encoder import Encoder
 _SAMPLES = 1024
 """Of all files together."""
 _SAMPLE_CHARS = 1024
+_LARGEST = 32
 _CHAT_CHARS = 1 << 22
 """The conversations that are tokenized have about this many, in all files together. There are at least ``_SAMPLES``."""
 
@@ -28,6 +30,15 @@ def estimated_sizes(sources: Sequence[Source], tokenizer: Path, seq_len: int) ->
     """Return `estimated_tokens` of each source, by the tokenizer in a folder."""
     encoder = Encoder.load(tokenizer, max(source.encoder_template for source in sources))
     return [estimated_tokens(with_template(source, tokenizer), encoder, seq_len) for source in sources]
+
+
+def longest_conversation(sources: Sequence[Source], tokenizer: Path) -> int:
+    """Return the inputs of the longest conversation in the previews, as far as the largest ones tell; 0 without any."""
+    texts = [text for one in sources if one.renders for text in preview_of(with_template(one, tokenizer)).texts]
+    if not texts:
+        return 0
+    encoder = Encoder.load(tokenizer)
+    return max(len(encoder.conversation(text)[0]) - 1 for text in heapq.nlargest(_LARGEST, texts, key=len))
 
 
 def estimated_tokens(source: Source, encoder: Encoder, seq_len: int) -> int | None:

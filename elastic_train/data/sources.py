@@ -415,8 +415,8 @@ def refuse_unusable(source: Source, findings: FindingCounts, documents: int, *, 
         if not source.chat_template.strip():
             raise EnvironmentProblem(
                 f"{source.selection.key}: conversations need a chat template, but the tokenizer has no default one: "
-                "set model.hf_assets_path to the tokenizer of a chat model, or to a folder with a chat_template.jinja "
-                "beside the tokenizer"
+                "put a chat_template.jinja beside it, or name a chat model's tokenizer (init: --tokenizer). In a "
+                "config that is model.hf_assets_path, and checkpoint.initial_load_path must then name your weights"
             )
         raise EnvironmentProblem(
             f"{source.selection.key}: {rejected.first}: {rejected.details[0]}; change the record, or the chat template"

@@ -19,7 +19,7 @@ from elastic_train.config.derived import tokens_of_step
 from elastic_train.config.length import EPOCHS, STEPS, Length
 from elastic_train.config.mixture import training_sources
 from elastic_train.data.host_cache.corpus import tokenizer_folder
-from elastic_train.data.input_checks import check_tokenizer, with_holdout
+from elastic_train.data.input_checks import check_tokenizer, check_tokens, with_holdout
 from elastic_train.data.mixing import count_text, epochs_text
 from elastic_train.data.resumed_data import resume_data, tokens_read
 from elastic_train.data.run_data import RunData, data_of, pin_data
@@ -106,6 +106,8 @@ def source_sizes(config: RunConfig, resumed: RunData | None = None) -> list[int]
     for source in sources:
         check_source(source)
     check_tokenizer(config.model.hf_assets_path)
+    for source in sources:
+        check_tokens(config, source, previews=False)
     trained = [with_holdout(config, source)[0] for source in sources]
     sizes = estimated_sizes(trained, tokenizer_folder(config.model.hf_assets_path), config.training.seq_len)
     # A source without tokens is for the run's checks to refuse, which can tell why.

@@ -148,9 +148,17 @@ def example_of(
         if values[-1] is None:
             return None, fields
         example = _whole(values[0], found) if len(names) == 1 else _answered(names, values, fields, found)
+        if not _has_question(example):
+            found.append(RecordFinding(FindingKind.NO_QUESTION))
         return (_with_context(example, fields) if isinstance(example, Conversation) else example), fields
     except RecursionError as error:
         raise ValueError("the record is nested too deeply: remove it") from error
+
+
+def _has_question(example: Example) -> bool:
+    if isinstance(example, Segments):
+        return all(text for text, _ in example.parts) or example.is_literal
+    return any(message["role"] != "assistant" and message["content"] for message in example.messages)
 
 
 def _is_null(value: Any) -> bool:
@@ -204,8 +212,7 @@ def _is_segments(value: Any) -> bool:
 def _answered(names: list[str], values: list[Any], fields: dict[str, Any], found: list[RecordFinding]) -> Example:
     """Return the example of a question and its answer. Only the answer counts in the loss."""
     *asked, answer = values
-    if not (asked := [value for value in asked if value is not None]):
-        found.append(RecordFinding(FindingKind.NO_QUESTION, names[0]))
+    asked = [value for value in asked if value is not None]
     is_chat = bool(asked) and _is_messages(asked[0])
 
     def has_messages(value: Any) -> bool:
@@ -233,6 +240,9 @@ def _answered(names: list[str], values: list[Any], fields: dict[str, Any], found
             part = _conversation([value] if isinstance(value, dict) else value, found)
         else:
             part = _conversation([{"role": "assistant" if is_answer else "user", "content": text_of(value)}], found)
+        if is_answer and part.messages[: len(messages)] == messages:
+            # Many datasets repeat the question within the answer's messages.
+            part = Conversation(part.messages[len(messages) :], part.trained[len(messages) :], {})
         messages += part.messages
         trained += [is_answer and counts for counts in part.trained]
     return Conversation(messages, trained, {})

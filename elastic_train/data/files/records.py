@@ -94,9 +94,13 @@ def choose_column(records: Iterable[Mapping[str, Any]], selected: str) -> Column
         # Reading the records reports the cause.
         return Column(selected, "unreadable")
     if preferences:
+        asked = [name for name in ("prompt", "instruction", "input", "question") if name in first]
+        remedy = 'write only the good answers, each with its question, to a field "messages"'
+        if asked and "chosen" in first:
+            remedy = f'to train on the chosen answers alone, set dataset_column = "{",".join(asked)},chosen"'
         raise ValueError(
             f"holds preference data (in {listed(preferences)}), and a run has no preference training such as DPO or "
-            'KTO: write only the good answers, each with its question, to fields "prompt" and "completion"'
+            f"KTO: {remedy}"
         )
     if "input_ids" in first:
         raise ValueError('has token ids in "input_ids", which are not read: name the data that they were made from')

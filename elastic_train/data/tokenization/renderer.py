@@ -29,6 +29,8 @@ _LISTS = ("tools", "documents")
 _WORD = re.compile(r"Zq\d+qZ")
 _FIELD = re.compile(r"""(?<=\.)\w+|(?<=['"])\w+(?=['"])""")
 """What a template may read of a message. That it has a variable ``tools`` does not say that it reads ``m.tools``."""
+_TOKEN = re.compile(r"<[|\uff5c][^\s<>]+[|\uff5c]>|<\w+\|>|<end_of_\w+>")
+"""How special tokens are spelled, and ordinary text is not."""
 _SPACE = re.compile(r"\s*")
 _OUTLINES = 1024
 
@@ -85,6 +87,7 @@ class Renderer:
         self._template_words = frozenset(re.findall(r"\w+", template))
         self._message_fields = _USUAL_FIELDS.union(_FIELD.findall(template))
         self._begin_token, self._end_token = named_tokens.get("bos_token"), named_tokens["eos_token"]
+        self._special_tokens = frozenset(special_tokens)
         self._verdict = lru_cache(_OUTLINES)(self._judge)
 
     @property
@@ -222,6 +225,8 @@ class Renderer:
                         FindingKind.OTHERS_IN_LOSS if in_loss[part] else FindingKind.ANSWER_OUTSIDE_LOSS, role
                     )
                 )
+        taught = (token for answer in answers for span in answer.spans for token in _TOKEN.findall(text, *span))
+        findings += [RecordFinding(FindingKind.UNKNOWN_TOKEN, one) for one in taught if one not in self._special_tokens]
         missing = [part for part in parts if part not in in_loss]
         without_calls, without_words, without_reasoning = (
             frozenset(part.message for part in missing if part.name == name and part.message is not None)

@@ -5,6 +5,7 @@ Published templates differ in what they accept, and seldom fail on the rest: the
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
@@ -39,6 +40,8 @@ class _CallForm(NamedTuple):
     arguments_as_text: bool = False
     null_content: bool = False
     needs_ids: bool = False
+    own_ids: bool = False
+    """Whether it refuses those of OpenAI. Mistral's templates demand nine letters or digits."""
 
 
 class _Endings(NamedTuple):
@@ -110,11 +113,13 @@ class TemplateHabits:
 
     @cached_property
     def _call_form(self) -> _CallForm:
-        def merit(form: _CallForm) -> tuple[bool, int, int]:
+        def merit(form: _CallForm) -> tuple[bool, int, bool, int]:
             text = self._text(_with_calls_in(form, [QUESTION, _CALL, _RESULT, ANSWER], []))
             # Python's notation comes of an object where text is expected, and escapes of the opposite.
             is_right = _ARGUMENTS["place"] in text and str(_ARGUMENTS) not in text and '\\"place' not in text
-            return is_right, text.count(_FUNCTION), -sum(form)
+            with_id = {**_CALL, "tool_calls": [{**_CALL["tool_calls"][0], "id": "call_of_another_length"}]}
+            takes_id = bool(self._text(_with_calls_in(form, [QUESTION, with_id], [])))
+            return is_right, text.count(_FUNCTION), takes_id, -sum(form)
 
         return max(map(_CallForm._make, product((False, True), repeat=len(_CallForm._fields))), key=merit)
 
@@ -188,23 +193,24 @@ class TemplateHabits:
 def _with_calls_in(form: _CallForm, messages: Sequence[Message], found: list[RecordFinding]) -> list[Message]:
     """Return messages whose calls have a form. Results that name no call belong to the open calls in their order."""
     adapted: list[Message] = []
-    open_calls: list[Message] = []
+    open_calls: list[tuple[object, Message]] = []
     count = 0
     for message in map(dict, messages):
         if "tool_calls" in message:
             message["tool_calls"] = [_call_in(form, call, found) for call in message["tool_calls"]]
-            open_calls = [call for call in message["tool_calls"] if has_function(call)] if form.needs_ids else []
-            for call in open_calls:
+            calls = filter(has_function, message["tool_calls"]) if form.needs_ids else ()
+            open_calls = [(call.get("id"), call) for call in calls]
+            for given, call in open_calls:
                 count += 1
-                # Mistral's templates demand nine letters or digits.
-                call.setdefault("id", f"call{count:05}")
+                if given is None or (form.own_ids and not re.fullmatch("[A-Za-z0-9]{9}", str(given))):
+                    call["id"] = f"call{count:05}"
             if form.null_content and not message["content"]:
                 message["content"] = None
         elif message["role"] == "tool" and open_calls:
             wanted = message.get("tool_call_id")
-            call = next((call for call in open_calls if call["id"] == wanted), open_calls[0])
-            open_calls.remove(call)
-            message.setdefault("tool_call_id", call["id"])
+            given, call = open_calls.pop(next((at for at, (given, _) in enumerate(open_calls) if given == wanted), 0))
+            if wanted in (None, given):
+                message["tool_call_id"] = call["id"]
             message.setdefault("name", call["function"].get("name"))
         adapted.append(message)
     return adapted

@@ -63,6 +63,21 @@ def test_the_rate_falls_with_the_width_and_the_data_is_read_twice(call):
     assert config.optimizer.lr == 1e-4
 
 
+@pytest.mark.parametrize(
+    ("words", "flags", "seq_len"), [(5, (), 128), (300, (), 512), (2000, (), 1024), (300, ("--seq_len", 64), 64)]
+)
+def test_the_sequence_holds_the_longest_conversation(call, words, flags, seq_len):
+    publish(Path("model"), {**LLAMA, "max_position_embeddings": 4096})
+    Path("model/chat_template.jinja").write_text("{% for m in messages %}{{ m.content + eos_token }}{% endfor %}")
+    rows = [{"instruction": "a", "output": "b"}] * 50 + [{"instruction": " a" * words, "output": "b"}]
+    Path("data.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+
+    out = call("init", "--weights", "model", "--data", "data.jsonl", *flags).out
+
+    assert written().training.seq_len == seq_len
+    assert ("1 of 51 conversations have more tokens" in out) == (words > seq_len)
+
+
 def test_the_smallest_source_of_a_mixture_is_read_twice(call):
     publish(Path("model"), LLAMA)
     write_texts("few.jsonl", 300)

@@ -125,7 +125,7 @@ def test_conversations_that_cannot_be_trained_on_are_refused(tmp_path: Path) -> 
     picky = "{% if messages | length > 1 %}{{ raise_exception('too long') }}{% endif %}" + TEMPLATE
 
     assert_refused(chat(tmp_path, ""), "sources[0].dataset: conversations need a chat template")
-    assert_refused(mixture(tmp_path / "a.jsonl"), "the tokenizer has no default one: set model.hf_assets_path")
+    assert_refused(mixture(tmp_path / "a.jsonl"), "a chat model's tokenizer (init: --tokenizer)")
     assert_refused(chat(tmp_path, picky), "a.jsonl, record 2: the chat template fails on the conversation: too long")
     assert_refused(chat(tmp_path, TEMPLATE, role="bot"), "have none: 1 of 2 records have messages of the role bot")
 

@@ -154,11 +154,11 @@ def test_a_length_that_cannot_be_counted_is_refused(flags, problem):
         load(flags)
 
 
-def test_a_warm_up_as_long_as_the_run_gets_a_note():
-    note = "lr_scheduler.warmup_steps = 5 takes all 4 steps of the run"
+def test_a_warm_up_of_most_of_the_run_gets_a_note():
+    note = "lr_scheduler.warmup_steps = 5 takes most of the run's 4 steps"
     assert note in "".join(load({"training.epochs": "0.04"}).notes)
     assert note in "".join(load({"training.steps": "4"}).notes)
-    assert "warmup_steps" not in "".join(load({"training.epochs": "0.06"}).notes)
+    assert "warmup_steps" not in "".join(load({"training.epochs": "0.1"}).notes)
 
 
 def test_a_config_whose_steps_are_not_counted_loads_back_and_says_nothing_of_the_default_steps():

@@ -227,7 +227,7 @@ def test_a_mark_keeps_an_answer_out_of_the_loss(tmp_path, mark):
         ({"messages": [{"role": "system", "content": "T"}, assistant("A")], "system": "S"}, "text", "the field system"),
         ({"prompt": "Q", "completion": "A", "system": "S"}, "text", "the field system of its records"),
         ({"prompt": [user("Q")], "completion": "A", "history": [["P", "B"]]}, "text", "the field history of its"),
-        ({"instruction": "", "output": "A"}, "text", "1 of 1 records have an empty instruction"),
+        ({"instruction": "", "output": "A"}, "text", "1 of 1 records have no question"),
         ({"prompt": "Q", "completion": "A"}, "completion", 'dataset_column = "prompt,completion"'),
         ({"prompt": [user("Q")], "completion": [assistant("A")]}, "completion", '_column = "prompt,completion"'),
         ({"instruction": "Q", "output": "A", "text": "Q A"}, "text", 'dataset_column = "instruction,input,output"'),
@@ -253,6 +253,8 @@ def test_the_advice_for_unknown_fields_leads_to_questions_with_their_answers(tmp
 
     with pytest.raises(EnvironmentProblem, match=r"but Frage, Antwort: .* a question and its answer, with a comma"):
         check_inputs(chat_config(tmp_path, rows))
+    with pytest.raises(EnvironmentProblem, match='no "Antwrt" field but Frage, Antwort'):
+        check_inputs(chat_config(tmp_path, rows, dataset_column="Frage,Antwrt"))
     assert trained(chat_config(tmp_path, rows, dataset_column="Frage, Antwort")) == [ASKED]
 
 
@@ -272,7 +274,18 @@ def test_preferences_are_refused_as_such(tmp_path, record, suffix):
     with pytest.raises(EnvironmentProblem, match=r"holds preference data .* no preference training") as refusal:
         check_inputs(chat_config(tmp_path, write(tmp_path / f"data{suffix}", [record])))
 
-    assert "dataset_column" not in str(refusal.value)
+    assert ("dataset_column" in str(refusal.value)) == (record.get("chosen") == "A")
+
+
+@pytest.mark.parametrize(
+    ("prompt", "chosen"), [("Q", "A"), ([user("Q")], [assistant("A")]), ("Q", [user("Q"), assistant("A")])]
+)
+def test_the_advice_for_preferences_trains_the_chosen_answer_behind_its_question(tmp_path, prompt, chosen):
+    rows = [{"prompt": prompt, "chosen": chosen, "rejected": "B"}]
+
+    with pytest.raises(EnvironmentProblem, match='set dataset_column = "prompt,chosen"'):
+        check_inputs(chat_config(tmp_path, rows))
+    assert trained(chat_config(tmp_path, rows, dataset_column="prompt,chosen")) == [ASKED]
 
 
 def test_plain_completions_need_no_template(tmp_path):

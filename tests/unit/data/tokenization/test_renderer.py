@@ -183,6 +183,13 @@ TAGS_WITHOUT_END = each(
             {FindingKind.STOP_IN_TEXT, FindingKind.EMPTY_ANSWER},
             id="faults of the data",
         ),
+        pytest.param(
+            PLAIN.replace("<end>", "<|eot_id|>"),
+            [user("Q"), assistant("A")],
+            "<turn>user:Q<|eot_id|><turn>assistant:«A<|eot_id|><turn>»",
+            {FindingKind.UNKNOWN_TOKEN, FindingKind.STOP_ADDED},
+            id="the template of another tokenizer",
+        ),
         pytest.param(PLAIN, [user("Q"), assistant("A", weight=0)], None, {FindingKind.NO_ANSWER}, id="nothing counts"),
     ],
 )
@@ -191,9 +198,12 @@ def test_a_fault_is_put_right_or_named(template, messages, right, kinds):
 
 
 def test_a_record_gives_the_template_its_variables_and_hears_of_unknown_ones():
-    template, messages = "{{ mood }}" + PLAIN, [assistant("A")]
+    template, messages = "{{ mood }}" + PLAIN, [user("Q"), assistant("A")]
 
-    assert marked(template, messages, chat_template_kwargs={"mood": "M"}) == ("M<turn>assistant:«A<end>»", set())
+    assert marked(template, messages, chat_template_kwargs={"mood": "M"}) == (
+        "M<turn>user:Q<end><turn>assistant:«A<end>»",
+        set(),
+    )
     assert marked(template, messages, chat_template_kwargs={"tone": "T"})[1] == {FindingKind.NOT_PRINTED}
     assert marked("{% if tools %}{% endif %}" + PLAIN, messages, tools=[{"name": "a"}])[1] == {FindingKind.NOT_PRINTED}
 
@@ -216,6 +226,15 @@ def published(name):
 
 def parts_in_loss(rendered):
     return [rendered.text[start:end].strip() for start, end in rendered.spans]
+
+
+def test_ids_that_a_template_refuses_are_replaced_and_keep_their_results():
+    calls = [{**call({"at": name})["tool_calls"][0], "id": f"call_{name}"} for name in "ab"]
+    results = [{**result(name), "tool_call_id": f"call_{name}"} for name in "ba"]
+
+    text = render(published("mistral_nemo")[1], [user("Q"), assistant("", tool_calls=calls), *results])[0].text
+
+    assert re.findall(r'([ab])"?}?, "\w*id": "call0000(.)', text) == [("a", "1"), ("b", "2"), ("b", "2"), ("a", "1")]
 
 
 def test_trl_is_installed():

@@ -61,7 +61,7 @@ def tensors_in(folder: Path) -> dict[str, torch.Tensor]:
 def begin(folder: Path, **keys: Any) -> tuple[RunConfig, list[str]]:
     config, notes = load_from(folder, **keys).config, []
     if "model__name" in keys:
-        sizes, _, notes = inspect(config, resumes=False)
+        sizes, _, notes, *_ = inspect(config, resumes=False)
         config = with_sizes(config, sizes)
     config, more = find_initial_weights(config)
     return config, [*notes, *more]

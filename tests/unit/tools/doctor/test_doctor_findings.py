@@ -363,8 +363,8 @@ class TestFiles:
         assert levels(findings) == [Level.OK, Level.ERROR]
         assert "validation.dataset" in findings[1].text
 
-    def test_a_hub_is_not_asked(self, make_config) -> None:
-        assert "was not contacted" in only(paths.judge_data(make_config(training__dataset='"org/name"'))).text
+    def test_a_hub_that_does_not_answer_is_no_error(self, make_config) -> None:
+        assert "hosts must reach it" in only(paths.judge_data(make_config(training__dataset='"org/name"'))).text
 
     def test_data_check_lists_read_and_unread_files(self, make_config, tmp_path: Path) -> None:
         folder = tmp_path / "data"
