@@ -250,8 +250,8 @@ def _answered(names: list[str], values: list[Any], fields: dict[str, Any], found
 
 def _is_messages(value: Any) -> bool:
     """Return whether a value is meant as messages. Other objects have a "role" or a "from" too, such as persons."""
-    if isinstance(value, str) and not isinstance(value := parsed(value), list):
-        return isinstance(value, str) and bool(BEGINNING.match(value))
+    if isinstance(value, str):
+        return _is_messages(items) if isinstance(items := parsed(value), list) else bool(BEGINNING.match(value))
     # datasets stores messages with fields of varying types as JSON.
     first = parsed(value[0]) if isinstance(value, list) and value else value
     return isinstance(first, dict) and (

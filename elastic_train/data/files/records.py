@@ -254,7 +254,15 @@ class RecordReader:
         self.findings.unused.discard(self._selection.column)
 
     def _texts(self, path: Location, cells: Iterable[Cell]) -> Iterator[Record]:
+        usual_fields: set[str] = set()
         for unit, number, record in cells:
+            # Looking closer at each of many short records would slow their conversion by a quarter.
+            if record.keys() == usual_fields and isinstance(text := record.get(TEXT_COLUMN), str):
+                self.findings.records += 1
+                yield number, text
+                continue
+            if self._selection.column == TEXT_COLUMN:
+                usual_fields = set(record)
             try:
                 yield number, self.text(record)
             except ValueError as error:
