@@ -30,7 +30,8 @@ class Model(torch.nn.Embedding):
         super().__init__(vocab_size, vocab_size)
 
     def forward(self, tokens):
-        if self.training:
+        # The trial before the start is no rank.
+        if self.training and torch.distributed.is_initialized():
             with open(f"{folder}/numbers-{{os.getpid()}}", "a") as file:
                 print(torch.randint(2**62, ()).item(), file=file)
         return super().forward(tokens)
