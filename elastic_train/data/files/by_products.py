@@ -44,7 +44,7 @@ _ROLES: dict[ArrayRole, str] = {"index": _INDEX, "mask": _MASK, "other": "of oth
 _FOLDERS = {
     # Megatron-LM, OLMo-core, axolotl, and the cache of our hosts.
     _INDEX: r"\w+Dataset_indices|index-cache|dataset-common|dataset-[0-9a-f]{64}|last_run_prepared"
-    r"|(data|tokens|counts|holdout)/[0-9a-f]{32}(-[0-9a-f]{16})?-\d+|tokens/copies",
+    r"|(data|tokens|counts|holdout)/[0-9a-f]{32}(-[0-9a-f]{16}){0,2}-\d+|tokens/copies",
     _OUTPUT: r"wandb/((offline-)?run-\d{8}_\d{6}-\w+|latest-run)",
     _TEMPORARY: r"\$RECYCLE\.BIN|System Volume Information|@eaDir|[^/]+\.incomplete",
 }

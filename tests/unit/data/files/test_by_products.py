@@ -14,6 +14,7 @@ import pytest
 from elastic_train.config import EnvironmentProblem, RunConfig, SourceConfig, TrainingConfig
 from elastic_train.data.files import by_products
 from elastic_train.data.files.folder_listing import list_folder
+from elastic_train.data.host_cache.arrow_conversion import ensure_prepared
 from elastic_train.data.input_checks import check_inputs
 from elastic_train.data.resumed_data import as_first_release, resume_data
 from elastic_train.data.run_data import DATA_FILE, pin_data, pin_source, to_json
@@ -90,6 +91,15 @@ def test_what_a_tool_wrote_is_named_and_not_read(tmp_path: Path, tool: str) -> N
         left_out = source_in(folder).left_out
         assert sum(map(int, re.findall(r"(\d+) files? ", left_out))) == len(WRITTEN[tool].split())
         assert "another format" not in left_out
+
+
+def test_what_a_host_converted_is_not_read_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("ELASTIC_TRAIN_CACHE", str(tmp_path / "cache"))
+    data = write_records(tmp_path / "corpus.jsonl")
+    (converted,) = ensure_prepared(pin_source(source_in(tmp_path)), lambda _: None).parts
+
+    assert converted.is_relative_to(tmp_path)
+    assert names(tmp_path) == names(tmp_path, files="*") == [data.name]
 
 
 def test_all_that_the_manual_lists_of_a_run_folder_is_left_out(tmp_path: Path) -> None:
