@@ -120,6 +120,10 @@ class InitAnswers:
         """Return whether `path` may exist on the cluster alone, so that it cannot be checked here."""
         return self.scheduler != "local" and path.startswith("/") and not names_data(path)
 
+    def has_inputs_elsewhere(self) -> bool:
+        """Return whether data or tokenizer may exist on the cluster alone, so that tokens cannot be counted."""
+        return any(map(self.is_elsewhere, (*self.data, self.tokenizer)))
+
 
 class _Entry(NamedTuple):
     key: str
@@ -211,7 +215,7 @@ def _with_seq_len(answers: InitAnswers, model: _Model) -> InitAnswers:
 
     if answers.seq_len or not (answers.weights or answers.tokenizer):
         return answers
-    if any(map(answers.is_elsewhere, (*answers.data, answers.tokenizer))):
+    if answers.has_inputs_elsewhere():
         return answers
     config = _config_of(_entries(answers, model), model)
     longest = longest_conversation(find_training_sources(config), Path(config.model.hf_assets_path))
@@ -228,7 +232,7 @@ def _with_length(answers: InitAnswers, model: _Model) -> tuple[InitAnswers, list
         return answers, []
     config = _config_of(_entries(answers, model), model)
     usual = config.training.steps
-    if any(map(answers.is_elsewhere, (*answers.data, answers.tokenizer))):
+    if answers.has_inputs_elsewhere():
         fitted = "the warm-up and the intervals suit" if answers.epochs else "the run has"
         return answers, [f"the size of the data is unknown here, so {fitted} {usual:,} steps"]
     if not answers.epochs and any(source.is_streamed for source in find_training_sources(config)):

@@ -170,6 +170,11 @@ def tokens_of_step(config: RunConfig) -> int:
     return sequences * training.seq_len
 
 
+def global_step_tokens(config: RunConfig) -> int:
+    """Return the tokens that all replicas together train in one inner step."""
+    return tokens_of_step(config) * config.orchestrator.replicas
+
+
 def gloo_connections(replicas: int, cores: int) -> int:
     """Return how many connections a rank with ``cores`` cores opens to each peer. Half the cores stay for the rest.
 

@@ -19,6 +19,7 @@ from elastic_train.config.model.flavors import EMBEDDED_VOCABULARY
 from elastic_train.config.model.schema import ModelConfig, shape_of
 from elastic_train.config.source_schema import SourceConfig
 from elastic_train.config.validation_checks import names_held_out_data
+from elastic_train.data.files.folder_listing import size_of_all
 from elastic_train.data.files.records import PEEKED_RECORDS, notes_on
 from elastic_train.data.files.token_files import check_token_files
 from elastic_train.data.files.token_formats import describe
@@ -108,10 +109,11 @@ def preview_holdout(config: RunConfig, training: Source) -> Holdout:
     if training.kind == "tokens":
         tokens = sum(file.tokens for file in describe(training.paths))
         return holdout_of_tokens(replace(training, holdout=share), tokens, config.training.seq_len)
-    if not training.is_local or sum(file.size for file in training.files) > _PREVIEW_BYTES:
+    if not training.is_local or size_of_all(training.files) > _PREVIEW_BYTES:
         return Holdout(share=share)
     try:
-        reader = _with_template(config, training).reader()
+        training = _with_template(config, training)
+        reader = training.reader()
         check_tokens(config, training, previews=False)
         folds = training.folds if training.key else folds_of(config.model.hf_assets_path)
     except EnvironmentProblem:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from itertools import accumulate, pairwise
 
 from elastic_train.config import RunConfig
-from elastic_train.config.derived import tokens_of_step
+from elastic_train.config.derived import global_step_tokens
 from elastic_train.config.mixture import source_names, training_sources
 from elastic_train.data.sources import Source
 
@@ -61,7 +61,7 @@ def names_of(config: RunConfig, sources: Sequence[Source]) -> list[str]:
 
 def tokens_to_come(config: RunConfig, sources: Sequence[Source], step: int) -> list[float]:
     """Return the tokens that each source gives after an inner step, if all replicas train to the end."""
-    step_tokens = tokens_of_step(config) * config.orchestrator.replicas
+    step_tokens = global_step_tokens(config)
     return [steps * step_tokens for steps in steps_by_source(sources, step, config.training.steps)]
 
 

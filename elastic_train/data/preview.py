@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from elastic_train.config import EnvironmentProblem
+from elastic_train.data.files.folder_listing import size_of_all
 from elastic_train.data.files.formats import TABLES, is_plain
 from elastic_train.data.files.ranges import size_of
 from elastic_train.data.files.records import RecordReader
@@ -90,7 +91,7 @@ def _read(source: Source) -> Preview:
         _beginning(source, reader, path, size_of(path) if size <= budget else budget // len(paths), len(paths))
         for path in paths
     ]
-    return Preview(files, size / max(1, sum(file.size for file in source.files)), reader.findings)
+    return Preview(files, size / max(1, size_of_all(source.files)), reader.findings)
 
 
 def _streamed(source: Source, reader: RecordReader) -> Iterable[str]:

@@ -14,7 +14,7 @@ import xxhash
 
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.validation_checks import names_held_out_data
-from elastic_train.data.files.folder_listing import DataFile, size_text, with_samples
+from elastic_train.data.files.folder_listing import DataFile, size_of_all, size_text, with_samples
 from elastic_train.data.files.ranges import location_of
 from elastic_train.data.host_cache.corpus import corpus_name, tokenizer_folder
 from elastic_train.data.selection import TEXT_COLUMN, VALIDATION, Selection
@@ -150,7 +150,7 @@ def describe_source(source: Source) -> str:
     if source.kind == "hub":
         revision = f"revision {source.key}" if source.key else "whatever revision the hub then has"
         return f"{source.name} at {revision}, split {source.selection.split or 'train'}{_form(source)}"
-    count, size = len(source.files), sum(file.size for file in source.files)
+    count, size = len(source.files), size_of_all(source.files)
     split = f" of the split {source.split}" if source.split else ""
     left_out = f"; not read: {source.left_out}" if source.left_out else ""
     return f"{count} file{'s' * (count > 1)}{split}, {size_text(size)}{_form(source)}{left_out}"

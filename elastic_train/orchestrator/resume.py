@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from elastic_train.clock import SystemClock
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, to_toml
-from elastic_train.config.derived import learning_rate, tokens_of_step
+from elastic_train.config.derived import global_step_tokens, learning_rate
 from elastic_train.config.engines import recorded_traits, resumable_engines_text
 from elastic_train.config.mixture import training_sources
 from elastic_train.config.model.schema import continuing, model_in
@@ -344,9 +344,7 @@ def _averaging_notes(config: RunConfig, checkpoint: Checkpoint) -> Iterator[str]
 
 
 def _batch_notes(config: RunConfig, old_config: RunConfig) -> Iterator[str]:
-    old_batch, batch = (
-        run.orchestrator.replicas * tokens_of_step(run) // run.training.seq_len for run in (old_config, config)
-    )
+    old_batch, batch = (global_step_tokens(run) // run.training.seq_len for run in (old_config, config))
     if old_batch == batch:
         return
     replicas, ranks = config.orchestrator.replicas, config.data_parallel_degree

@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
-from elastic_train.config.derived import tokens_of_step
+from elastic_train.config.derived import global_step_tokens
 from elastic_train.config.length import EPOCHS, STEPS, Length
 from elastic_train.config.mixture import training_sources
 from elastic_train.data.host_cache.corpus import tokenizer_folder
@@ -120,7 +120,7 @@ def length_of(config: RunConfig, epochs: float, sizes: Sequence[int], done: _Pro
     Raises:
         ConfigError: they have done so already, or the steps are beyond counting.
     """
-    size, of_step, (step, read) = sum(sizes), _step_tokens(config), done or _Progress()
+    size, of_step, (step, read) = sum(sizes), global_step_tokens(config), done or _Progress()
     setting = f"{EPOCHS} = {epochs:g}"
     if read >= epochs * size:
         raise ConfigError(
@@ -160,7 +160,7 @@ def _resumed_length(config: RunConfig, resume: Location) -> Length:
     if epochs is None:
         return Length()
     old_config = None if folder is None else config_in(folder)
-    old_tokens, tokens = _step_tokens(old_config or config), _step_tokens(config)
+    old_tokens, tokens = global_step_tokens(old_config or config), global_step_tokens(config)
 
     def counted() -> Length:
         if (checkpoint := _likely_checkpoint(config, resume)) is None:
@@ -211,10 +211,6 @@ def _likely_checkpoint(config: RunConfig, resume: Location) -> Checkpoint | None
             if (info := read_manifest(path).info).full:
                 return Checkpoint(path=path, info=info)
     return None
-
-
-def _step_tokens(config: RunConfig) -> int:
-    return tokens_of_step(config) * config.orchestrator.replicas
 
 
 def _steps_text(steps: int) -> str:

@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from elastic_train.config import RunConfig, digest
-from elastic_train.config.derived import tokens_of_step
+from elastic_train.config.derived import global_step_tokens
 from elastic_train.data.run_data import RunData
 from elastic_train.futures import from_storage
 from elastic_train.orchestrator.run_context import RunContext
@@ -51,7 +51,7 @@ async def log_start(run: RunContext, name: str) -> None:
         steps=config.training.steps,
         tokens=start.tokens,
         tokens_before=start.tokens_before,
-        step_tokens=_step_tokens(config),
+        step_tokens=global_step_tokens(config),
         config_digest=digest(config),
         version=full_version(),
         name=name,
@@ -74,7 +74,7 @@ def beginning(
     """Return what a run begins with. A checkpoint has neither a plan nor losses, so read the log beside it."""
     subject = Subject.of_config(config)
     if checkpoint is None:
-        return Beginning(tokens=_step_tokens(config) * config.training.steps, subject=subject)
+        return Beginning(tokens=global_step_tokens(config) * config.training.steps, subject=subject)
     info, earlier_state = checkpoint.info, lineage.read_state_beside(checkpoint.path, note)
     earlier, weights = lineage.history_until(earlier_state, info.outer_step)
     trained, planned = info.tokens, 0
@@ -85,17 +85,13 @@ def beginning(
     ):
         trained = earlier_state.tokens_before + earlier_state.tokens_until(info.outer_step)
         planned = _planned_until(earlier_state, info.step)
-    remaining = _step_tokens(config) * (config.training.steps - info.step)
+    remaining = global_step_tokens(config) * (config.training.steps - info.step)
     return Beginning(
         tokens=None if trained is None else max(trained, planned) + remaining,
         tokens_before=trained,
         subject=replace(subject, weights=weights),
         earlier=earlier,
     )
-
-
-def _step_tokens(config: RunConfig) -> int:
-    return tokens_of_step(config) * config.orchestrator.replicas
 
 
 def _planned_until(earlier_state: RunState, step: int) -> int:
@@ -106,8 +102,8 @@ def _planned_until(earlier_state: RunState, step: int) -> int:
     config = lineage.config_in(Path(earlier_state.read_from))
     if config is None:
         return 0
-    total = earlier_state.tokens_planned or _step_tokens(config) * config.training.steps
-    return total - _step_tokens(config) * ((earlier_state.steps or config.training.steps) - step)
+    total = earlier_state.tokens_planned or global_step_tokens(config) * config.training.steps
+    return total - global_step_tokens(config) * ((earlier_state.steps or config.training.steps) - step)
 
 
 def _held_out_key(config: RunConfig, data: RunData | None) -> str:

@@ -24,7 +24,14 @@ from typing import TYPE_CHECKING, Any
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data import read_monitor
-from elastic_train.data.files.folder_listing import DataFile, join_path, single_file, size_text, with_samples
+from elastic_train.data.files.folder_listing import (
+    DataFile,
+    join_path,
+    single_file,
+    size_of_all,
+    size_text,
+    with_samples,
+)
 from elastic_train.data.files.formats import is_plain
 from elastic_train.data.files.ranges import location_of, map_in_parallel, report_waits
 from elastic_train.data.files.text_json_and_csv import spans_lines
@@ -97,7 +104,7 @@ class _Preparation:
         self._staging = entry.with_name(f"{entry.name}.unfinished")
         self._unthrottled_progress = progress
         self._progress = ThrottledProgress(progress)
-        self._total = sum(file.size for file in source.files)
+        self._total = size_of_all(source.files)
         self._part_size = min(_PART_BYTES, max(_SMALL_PART_BYTES, self._total // _PARTS))
 
     def run(self) -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import xxhash
 
-from elastic_train.data.files.folder_listing import DataFile, size_text
+from elastic_train.data.files.folder_listing import DataFile, size_of_all, size_text
 from elastic_train.data.files.ranges import ReadAt, file_exists, location_of, map_in_parallel, open_ranges
 from elastic_train.data.files.token_formats import companions_of
 from elastic_train.data.host_cache.arrow_conversion import ThrottledProgress, check_files
@@ -39,7 +39,7 @@ def ensure_copies(source: Source, progress: Progress) -> list[str]:
         EnvironmentProblem: a file has changed since the run began, or the cache cannot be written.
     """
     check_files(source)
-    throttled, total = ThrottledProgress(progress), sum(file.size for file in source.files)
+    throttled, total = ThrottledProgress(progress), size_of_all(source.files)
     done: dict[str, int] = {}
 
     def copy(file: DataFile) -> str:

@@ -150,8 +150,8 @@ class TemplateHabits:
     def _insides(self) -> Iterable[str]:
         """Yield answers with all kinds of parts, each without its last token."""
         call, calls = {**_CALL, **_THOUGHT}, {**_CALL, "tool_calls": [*_CALL["tool_calls"]] * 2}
+        known = {*self._answer_endings} - {""}
         for messages in ([{**ANSWER, **_THOUGHT}], [call], [call, _RESULT, ANSWER], [calls]):
-            known = {*self._answer_endings} - {""}
             yield self._first_answer(*messages)[0].removesuffix(self._last_token(*messages, known=known))
 
     @cached_property
