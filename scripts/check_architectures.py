@@ -29,7 +29,7 @@ from elastic_train.config import ConfigError, RunConfig, load_config, to_toml
 from elastic_train.config.model.schema import model_identity
 from elastic_train.data.host_cache.corpus import ensure_corpus
 from elastic_train.data.tokenization.tokenizer import copy_tokenizer
-from elastic_train.diloco.outer_state import split
+from elastic_train.diloco.updates.outer_state import split
 from elastic_train.replica.checkpoint.completion import finish
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
 from elastic_train.replica.own_code.inspection import with_sizes

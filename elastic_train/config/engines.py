@@ -15,7 +15,7 @@ class OuterStateKind(Enum):
     """How an engine keeps anchor and outer momentum."""
 
     FLAT = auto()
-    """In flat float32 tensors, with a candidate beside them (``diloco/outer_state.py``). Checkpoints store them."""
+    """In flat float32 tensors beside a candidate (``diloco/updates/outer_state.py``). Checkpoints store them."""
     LIKE_PARAMETERS = auto()
     """In tensors of the parameters' shapes and type: the anchor on the host, the momentum on the accelerator."""
 

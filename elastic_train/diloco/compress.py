@@ -1,8 +1,8 @@
 """Codecs that compress a pseudo-gradient for the exchange.
 
 Links between replicas are slow, and pseudo-gradients tolerate coarse rounding. Streaming DiLoCo (arXiv 2501.18512)
-found no loss at 4 bits per number, with sums in float32. :class:`elastic_train.diloco.reduce.ErrorFeedback` adds the
-rounding error to the next sync.
+found no loss at 4 bits per number, with sums in float32. ``common.reduce.ErrorFeedback`` adds the rounding error
+to the next sync.
 
 In host memory ``arithmetic`` encodes with compiled copies (``host_kernels``), which must give the same bits.
 

@@ -13,9 +13,9 @@ from typing import Any, Protocol
 
 import torch
 
+from elastic_train.diloco.common.recent_syncs import LossSpike
+from elastic_train.diloco.common.reports import Excess
 from elastic_train.diloco.interval import Trained
-from elastic_train.diloco.recent_syncs import LossSpike
-from elastic_train.diloco.votes_and_weights import Excess
 from elastic_train.peer_ckpt.snapshot import Loan, Snapshot
 
 FaultHook = Callable[[str], None]

@@ -6,7 +6,7 @@ Any client may view the page, but ending a replica there needs the page's token.
 checked path reaches the Lighthouse, so no client can upgrade to gRPC.
 
 There is no gate on one machine, without TLS, or with an external Lighthouse. A stranger can then enter a quorum, which
-fails the elastic engine's attempt (``diloco/quorum.py``).
+fails the elastic engine's attempt (``diloco/common/quorum.py``).
 """
 
 from __future__ import annotations

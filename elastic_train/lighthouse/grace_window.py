@@ -1,7 +1,7 @@
 """The grace window of ``diloco.grace_s``: when a quorum stops waiting for late replicas.
 
 It decides only when a quorum forms. Whether that quorum may commit is up to its members
-(``diloco/quorum_guard.py``), so a stale report can cost time but not split the run.
+(``diloco/common/quorum_guard.py``), so a stale report can cost time but not split the run.
 
 At the window's end the relay (``actor``) withholds the heartbeats of the replicas that have not arrived, and the
 Lighthouse forms the quorum without them. So a window lasts at least ``RunConfig.known_death_ms``. A replica that was

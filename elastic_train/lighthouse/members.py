@@ -166,7 +166,7 @@ class GroupPlan:
 
 @dataclass(frozen=True, kw_only=True)
 class Readiness:
-    """What a replica reports for the preparation of the next groups (``diloco/group_planner.py``)."""
+    """What a replica reports for the preparation of the next groups (``diloco/common/group_planner.py``)."""
 
     incarnation: Count
     number: Count

@@ -12,7 +12,8 @@
 To change only how the bytes move, implement a ``Channel``. A connection requests one from its donor, and later chunks
 arrive over it. Requests, refusals, checksums and failover stay the same.
 
-A whole new transport replaces ``PeerServer`` (made in ``diloco/peer_endpoint.py``) and ``PeerClient`` (made in
-``diloco/connections.py``). It must carry each rank's ``Snapshot``, and stop when a section is retired. Add its name to
-the type of ``PeerCkptConfig.transport``. The torchft engine has its own (``replica/engines/torchft/transport.py``).
+A whole new transport replaces ``PeerServer`` (made in ``diloco/common/peer_endpoint.py``) and ``PeerClient`` (made in
+``diloco/common/connections.py``). It must carry each rank's ``Snapshot``, and stop when a section is retired. Add its
+name to the type of ``PeerCkptConfig.transport``. The torchft engine has its own
+(``replica/engines/torchft/transport.py``).
 """

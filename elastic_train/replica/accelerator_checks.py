@@ -13,7 +13,7 @@ from elastic_train import runtime
 from elastic_train.config import DilocoConfig, RunConfig
 from elastic_train.config.accelerator_limits import asks_for_accelerators
 from elastic_train.device import Device
-from elastic_train.diloco.arithmetic import probe
+from elastic_train.diloco.updates.outer_step import probe
 from elastic_train.tensors.hashes import hash_text
 
 FREE_WITHIN_S = 30.0

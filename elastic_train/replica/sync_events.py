@@ -11,10 +11,10 @@ from typing import Any, NamedTuple
 
 from elastic_train import runtime
 from elastic_train.clock import SystemClock
+from elastic_train.diloco.common.recent_syncs import LossSpike
+from elastic_train.diloco.common.reports import Excess
 from elastic_train.diloco.engine import StateSource, Sync
-from elastic_train.diloco.recent_syncs import LossSpike
 from elastic_train.diloco.replica_group import ReplicaGroup
-from elastic_train.diloco.votes_and_weights import Excess
 from elastic_train.events import EventWriter
 from elastic_train.replica.health.error_text import first_line
 from elastic_train.replica.health.wait_log import WaitLog

@@ -23,13 +23,13 @@ from torchft.manager import REPLICA_ID_KEY, Manager
 
 from elastic_train.clock import SystemClock
 from elastic_train.config import DilocoConfig
-from elastic_train.diloco.connections import Connections
-from elastic_train.diloco.elastic import ElasticEngine
-from elastic_train.diloco.outer_state import flatten
-from elastic_train.diloco.quorum import QuorumRequest, await_members
+from elastic_train.diloco.common.connections import Connections
+from elastic_train.diloco.common.quorum import QuorumRequest, await_members
+from elastic_train.diloco.common.settings import EngineSettings
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.schedule import OuterSchedule
-from elastic_train.diloco.settings import EngineSettings
+from elastic_train.diloco.updates.engine import ElasticEngine
+from elastic_train.diloco.updates.outer_state import flatten
 from elastic_train.events import EventWriter, Record, read_all
 from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.exchange.store import open_store

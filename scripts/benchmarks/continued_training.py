@@ -20,7 +20,7 @@ from elastic_train.config.model.flavors import FLAVORS
 from elastic_train.data.files.text_json_and_csv import cut
 from elastic_train.data.host_cache.corpus import ensure_corpus
 from elastic_train.data.host_cache.stored_texts import open_parts
-from elastic_train.diloco.outer_optimizer import OuterOptimizer
+from elastic_train.diloco.updates.outer_optimizer import OuterOptimizer
 
 _DOCUMENT_CHARS = 16_384
 _HELD_OUT_EVERY = 10

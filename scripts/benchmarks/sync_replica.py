@@ -29,16 +29,17 @@ import torch.distributed as dist
 from torch import nn
 from torchft.coordination import LighthouseServer
 
-from elastic_train.diloco.attempt import AttemptResult, AttemptRunner
-from elastic_train.diloco.buckets import CandidateWriter
+from elastic_train.diloco.common.attempt import AttemptResult
+from elastic_train.diloco.common.peer_collectives import PeerGroup
+from elastic_train.diloco.common.quorum import Quorum, QuorumNumbering, QuorumRequest
+from elastic_train.diloco.common.reduce import ErrorFeedback, Reducer
+from elastic_train.diloco.common.reports import MemberReport, averaging_weights
 from elastic_train.diloco.compress import Scratch, make_codec
-from elastic_train.diloco.contribution import Contribution
-from elastic_train.diloco.outer_optimizer import OuterOptimizer
-from elastic_train.diloco.outer_state import FlatFragment
-from elastic_train.diloco.peer_collectives import PeerGroup
-from elastic_train.diloco.quorum import Quorum, QuorumNumbering, QuorumRequest
-from elastic_train.diloco.reduce import ErrorFeedback, Reducer
-from elastic_train.diloco.votes_and_weights import MemberReport, averaging_weights
+from elastic_train.diloco.updates.attempt import AttemptRunner
+from elastic_train.diloco.updates.buckets import CandidateWriter
+from elastic_train.diloco.updates.contribution import Contribution
+from elastic_train.diloco.updates.outer_optimizer import OuterOptimizer
+from elastic_train.diloco.updates.outer_state import FlatFragment
 from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.replica.memory_files import MemoryFiles

@@ -11,7 +11,7 @@ from torchft.local_sgd import DiLoCo
 from torchft.manager import Manager
 from torchft.process_group import ProcessGroupGloo
 
-from elastic_train.diloco.outer_optimizer import OuterOptimizer
+from elastic_train.diloco.updates.outer_optimizer import OuterOptimizer
 from elastic_train.exchange.store import open_store
 
 _HOST = "127.0.0.1"

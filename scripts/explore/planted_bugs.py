@@ -23,7 +23,7 @@ class Change(NamedTuple):
     new: str
 
 
-_GUARD = "diloco.peers.Peers.may_commit_elsewhere"
+_GUARD = "diloco.common.peers.Peers.may_commit_elsewhere"
 _POLICY = "orchestrator.restart_policy.decide"
 _SILENCE = 'if status is None or status["incarnation"] != incarnation:\n            return slot'
 
@@ -32,7 +32,7 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
     "silence_proves_absence": (Change(_GUARD, _SILENCE, _SILENCE.replace("return slot", "continue")),),
     "guard_asks_no_joiner": (
         Change(
-            "diloco.quorum_guard.MemberGuard._find_missing",
+            "diloco.common.quorum_guard.MemberGuard._find_missing",
             "only_members=voters > 0",
             "only_members=bool(self._last_commit.members)",
         ),
@@ -41,48 +41,58 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
     "guard_ignores_drained_replicas": (
         Change(_GUARD, '(outer_step if status["left"] else -1)', '(1 << 30 if status["left"] else -1)'),
     ),
-    "half_is_a_majority": (Change("diloco.quorum_guard.is_majority", "members < 2 * voters", "members <= 2 * voters"),),
-    "all_give_up_together": (Change("diloco.quorum_guard.MemberGuard.tolerated_failures", "members.index(own)", "0"),),
+    "half_is_a_majority": (
+        Change("diloco.common.quorum_guard.is_majority", "members < 2 * voters", "members <= 2 * voters"),
+    ),
+    "all_give_up_together": (
+        Change("diloco.common.quorum_guard.MemberGuard.tolerated_failures", "members.index(own)", "0"),
+    ),
     # The vote.
     "different_candidates_pass": (
-        Change("diloco.votes_and_weights.count_votes", "else VoteResult.MISMATCH", "else VoteResult.PASSED"),
+        Change("diloco.common.reports.count_votes", "else VoteResult.MISMATCH", "else VoteResult.PASSED"),
     ),
     "incomplete_replica_votes_yes": (
-        Change("diloco.commit.CommitProtocol.run", "if not all(rank.is_complete for rank in ranks) or", "if"),
+        Change("diloco.common.commit.CommitProtocol.run", "if not all(rank.is_complete for rank in ranks) or", "if"),
     ),
-    "bad_update_takes_part": (Change("diloco.votes_and_weights.classify", "if report.slot in outliers", "if False"),),
+    "bad_update_takes_part": (Change("diloco.common.reports.classify", "if report.slot in outliers", "if False"),),
     "behind_takes_part": (
-        Change("diloco.votes_and_weights.classify", "return MemberStatus.BEHIND", "return MemberStatus.OK"),
+        Change("diloco.common.reports.classify", "return MemberStatus.BEHIND", "return MemberStatus.OK"),
     ),
     # Doubt.
     "doubt_aborts": (
-        Change("diloco.in_doubt.resolve", "attempt_log.record_doubt(attempt)", "return Resolution.ABORT"),
+        Change("diloco.common.in_doubt.resolve", "attempt_log.record_doubt(attempt)", "return Resolution.ABORT"),
     ),
     "doubt_takes_silence_for_death": (
-        Change("diloco.in_doubt.resolve", "if reply is None:\n", "if reply is None:\n                dead |= {peer}\n"),
+        Change(
+            "diloco.common.in_doubt.resolve",
+            "if reply is None:\n",
+            "if reply is None:\n                dead |= {peer}\n",
+        ),
     ),
     "doubter_stays_a_voter": (
-        Change("diloco.elastic.ElasticEngine._vote", "commit_result.may_have_committed_elsewhere", "False"),
+        Change("diloco.updates.engine.ElasticEngine._vote", "commit_result.may_have_committed_elsewhere", "False"),
     ),
     # Healing.
     "behind_drops_its_state": (
         Change("diloco.gradients.engine.GradientEngine._catch_up", "if report.finite and", "if False and"),
     ),
     "outlier_drops_its_state": (
-        Change("diloco.elastic.ElasticEngine._heal", "has_state = is_sound and", "has_state = False and"),
+        Change("diloco.updates.engine.ElasticEngine._heal", "has_state = is_sound and", "has_state = False and"),
     ),
     "lone_nan_takes_the_commit_along": (
-        Change("diloco.fencing.Fencing.handle_left_out", "NonFiniteUpdate if self._is_sound() else", ""),
+        Change("diloco.updates.fencing.Fencing.handle_left_out", "NonFiniteUpdate if self._is_sound() else", ""),
     ),
-    "snapshot_keeps_a_nan": (Change("diloco.snapshot_publisher._reset_non_finite", "moment.zero_()", "pass"),),
+    "snapshot_keeps_a_nan": (Change("diloco.updates.snapshot_publisher._reset_non_finite", "moment.zero_()", "pass"),),
     "catch_up_carries_a_counted_update": (
-        Change("diloco.healing.Healer.catch_up", "included = last_vote.contribution", "pass"),
+        Change("diloco.updates.healing.Healer.catch_up", "included = last_vote.contribution", "pass"),
     ),
     "catch_up_drops_local_updates": (
-        Change("diloco.healing.Healer.catch_up", "carried=fragments_to_sync)", "carried=())"),
+        Change("diloco.updates.healing.Healer.catch_up", "carried=fragments_to_sync)", "carried=())"),
     ),
     "catch_up_carries_one_fragment": (
-        Change("diloco.healing.Healer.catch_up", "carried=fragments_to_sync)", "carried=fragments_to_sync & {0})"),
+        Change(
+            "diloco.updates.healing.Healer.catch_up", "carried=fragments_to_sync)", "carried=fragments_to_sync & {0})"
+        ),
     ),
     "joiner_skips_missed_steps": (
         Change("diloco.gradients.piecewise_heal.PiecewiseHeal.poll", "in fetch.backlog:", "in ():"),
@@ -108,7 +118,7 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
         Change("replica.training_state.TrainingState.load_positions", "self.dataloader.restore(positions)", "pass"),
     ),
     "left_out_data_counts": (
-        Change("diloco.attempt.AttemptRunner._reduce", "clone() if is_participant", "clone() if True"),
+        Change("diloco.updates.attempt.AttemptRunner._reduce", "clone() if is_participant", "clone() if True"),
     ),
     "dead_replicas_batch_is_dropped": (
         Change(

@@ -16,7 +16,7 @@ from typing import Any
 from unittest.mock import patch
 
 import elastic_train.diloco
-from elastic_train.diloco.settings import TransferSettings
+from elastic_train.diloco.common.settings import TransferSettings
 from elastic_train.lighthouse.actor import ServerProcess
 from elastic_train.lighthouse.members import Changes, parse
 from scripts.explore import ranks, threads

@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from elastic_train.diloco.snapshot_publisher import INNER, OUTER
+from elastic_train.diloco.updates.snapshot_publisher import INNER, OUTER
 from elastic_train.events import Record
 from elastic_train.orchestrator.control_socket import send_request
 from elastic_train.peer_ckpt.shared_memory import HEAD_BYTES, Index, IndexDamaged, read_index, write_index

@@ -17,17 +17,17 @@ import torch.distributed as dist
 from torch import nn
 
 from elastic_train.config import DilocoConfig
-from elastic_train.diloco.connections import Connections
-from elastic_train.diloco.elastic import ElasticEngine
+from elastic_train.diloco.common.connections import Connections
+from elastic_train.diloco.common.quorum import Quorum, QuorumRequest
+from elastic_train.diloco.common.settings import EngineSettings, TransferSettings
 from elastic_train.diloco.engine import Sync
 from elastic_train.diloco.frozen import FrozenParameters
 from elastic_train.diloco.interval import Trained
-from elastic_train.diloco.outer_state import flatten
-from elastic_train.diloco.quorum import Quorum, QuorumRequest
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.schedule import OuterSchedule
-from elastic_train.diloco.settings import EngineSettings, TransferSettings
-from elastic_train.diloco.snapshot_publisher import INNER
+from elastic_train.diloco.updates.engine import ElasticEngine
+from elastic_train.diloco.updates.outer_state import flatten
+from elastic_train.diloco.updates.snapshot_publisher import INNER
 from elastic_train.exchange.communicator import Library
 from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.lighthouse.registry import RegistryServer

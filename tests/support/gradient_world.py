@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from elastic_train.config import DilocoConfig
-from elastic_train.diloco.connections import Connections
+from elastic_train.diloco.common.connections import Connections
 from elastic_train.diloco.engine import Sync
 from elastic_train.diloco.frozen import FrozenParameters
 from elastic_train.diloco.gradients.engine import GradientEngine

@@ -9,17 +9,17 @@ from typing import Any
 import torch
 from torch import nn
 
-from elastic_train.diloco.commit import YesVote
-from elastic_train.diloco.committed_state import CommittedState
+from elastic_train.diloco.common.commit import YesVote
+from elastic_train.diloco.common.peer_endpoint import NO_STATE
+from elastic_train.diloco.common.peers import DonorOffer
 from elastic_train.diloco.engine import StateSource, Sync
-from elastic_train.diloco.healing import CannotCatchUp, Healer
 from elastic_train.diloco.interval import Interval, Trained
-from elastic_train.diloco.outer_state import flatten
-from elastic_train.diloco.peer_endpoint import NO_STATE
-from elastic_train.diloco.peers import DonorOffer
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.schedule import OuterSchedule
-from elastic_train.diloco.snapshot_publisher import INNER, OUTER, SnapshotPublisher
+from elastic_train.diloco.updates.committed_state import CommittedState
+from elastic_train.diloco.updates.healing import CannotCatchUp, Healer
+from elastic_train.diloco.updates.outer_state import flatten
+from elastic_train.diloco.updates.snapshot_publisher import INNER, OUTER, SnapshotPublisher
 from elastic_train.lighthouse.members import Member
 from elastic_train.peer_ckpt.client import Destination, Donor, Fetched
 from elastic_train.peer_ckpt.layout import Layout

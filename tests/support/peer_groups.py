@@ -12,10 +12,10 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from elastic_train.diloco.common.arithmetic import Difference
+from elastic_train.diloco.common.peer_collectives import PeerGroup
+from elastic_train.diloco.common.reduce import Reducer
 from elastic_train.diloco.compress import Codec, Float32, make_codec
-from elastic_train.diloco.outer_state import Difference
-from elastic_train.diloco.peer_collectives import PeerGroup
-from elastic_train.diloco.reduce import Reducer
 from elastic_train.exchange.reconfigurable_group import Group
 
 HOST = "127.0.0.1"

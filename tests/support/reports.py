@@ -1,6 +1,6 @@
 """One replica's metadata, as tests begin with it."""
 
-from elastic_train.diloco.votes_and_weights import MemberReport
+from elastic_train.diloco.common.reports import MemberReport
 
 NEWEST = 6
 REPORT = MemberReport(

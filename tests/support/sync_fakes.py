@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from elastic_train.diloco.quorum import Quorum, QuorumRequest
+from elastic_train.diloco.common.quorum import Quorum, QuorumRequest
 
 
 class RecordedEvents:

@@ -6,7 +6,7 @@
 - ``shares``: which replica trains which micro-batch
 - ``step``: one attempt at a step: passes, mean, totals and vote
 - ``mean``: the mean of the gradients, reduced beside the backward pass
-- ``commit_log``: sums the commits between two that are logged
+- ``commit_sums``: sums the commits between two that are logged
 - ``model_state``: a rank's parameters and moments, their hash, and their pieces
 - ``piecewise_heal``: a joiner fetches the state piece by piece, and keeps each piece current
 - ``donor``: copies a piece when a joiner asks for it

@@ -12,9 +12,9 @@ from typing import Any
 
 from elastic_train import runtime
 from elastic_train.device import side_stream
+from elastic_train.diloco.common.peer_endpoint import NO_STATE
 from elastic_train.diloco.engine import FaultHook
 from elastic_train.diloco.gradients.model_state import ModelState, Piece
-from elastic_train.diloco.peer_endpoint import NO_STATE
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.tensors.hashes import hash_tensors
 from elastic_train.tensors.shards import export_tensors, local

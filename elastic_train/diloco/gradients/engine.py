@@ -21,8 +21,11 @@ from typing import Any, NamedTuple
 import torch
 
 from elastic_train import runtime
-from elastic_train.diloco.connections import Connections
-from elastic_train.diloco.elastic import ElasticEngine
+from elastic_train.diloco.common.connections import Connections
+from elastic_train.diloco.common.heals import HealsInPlace, report_own_heal
+from elastic_train.diloco.common.peer_endpoint import NO_STATE
+from elastic_train.diloco.common.peers import PeerState
+from elastic_train.diloco.common.reports import MemberReport, MemberStatus
 from elastic_train.diloco.engine import (
     Diverged,
     NonFinite,
@@ -33,9 +36,8 @@ from elastic_train.diloco.engine import (
     SyncFailed,
     SyncKind,
 )
-from elastic_train.diloco.fencing import HealsInPlace
 from elastic_train.diloco.frozen import NO_SOUND_COPY
-from elastic_train.diloco.gradients.commit_log import CommitLog
+from elastic_train.diloco.gradients.commit_sums import CommitSums
 from elastic_train.diloco.gradients.donor import PieceDonor
 from elastic_train.diloco.gradients.hooks import StepHooks
 from elastic_train.diloco.gradients.model_state import WHOLE, ModelState
@@ -43,13 +45,10 @@ from elastic_train.diloco.gradients.piecewise_heal import PiecewiseHeal
 from elastic_train.diloco.gradients.shares import BatchShape
 from elastic_train.diloco.gradients.standing_quorum import QuorumOpener, StandingQuorum
 from elastic_train.diloco.gradients.step import AveragedStep, Objection, StepOutcome, StepRunner
-from elastic_train.diloco.healing import report_own_heal
 from elastic_train.diloco.int_record import float_bits, float_of
 from elastic_train.diloco.interval import Trained
-from elastic_train.diloco.peer_endpoint import NO_STATE
-from elastic_train.diloco.peers import PeerState
 from elastic_train.diloco.schedule import OuterSchedule
-from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus
+from elastic_train.diloco.updates.engine import ElasticEngine
 from elastic_train.lighthouse.members import Member
 from elastic_train.tensors.hashes import combine, hash_text
 from elastic_train.tensors.shards import export_tensors
@@ -102,7 +101,7 @@ class GradientEngine(OuterSync):
         self._successor: OuterSync = self
         self._opener = QuorumOpener(connections, hooks, shape, schedule.diloco_from)
         self._runner = StepRunner(connections, state, hooks, shape)
-        self._commit_log = CommitLog(connections, hooks, schedule, losses)
+        self._commit_sums = CommitSums(connections, hooks, schedule, losses)
         self._heals = HealsInPlace(connections.sync_events, schedule.sync_every)
         self._donor = PieceDonor(state, self._make_header, connections.settings.transfers.idle_s, hooks.on_fault_point)
         connections.endpoint.server.make_snapshot = self._donor.make_snapshot
@@ -198,7 +197,7 @@ class GradientEngine(OuterSync):
         return self._state.frozen.is_sound()
 
     def recent_losses(self) -> list[float]:
-        return self._commit_log.losses()
+        return self._commit_sums.losses()
 
     def write_anchor(self) -> None:
         """Do nothing: the parameters are the anchor."""
@@ -344,13 +343,13 @@ class GradientEngine(OuterSync):
             is_logged=False,
             may_leave=step.ends_quorum or not outcome.commit_result.group_is_intact,
         )
-        self._commit_log.add(sync, step, self._optimize(step), quorum)
+        self._commit_sums.add(sync, step, self._optimize(step), quorum)
         self._outer_step, self._wait_s, self._is_due = outer_step, 0.0, False
         self._has_committed = True
         self._heals.on_commit(outer_step)
         self._tells_registry = is_checked or not quorum.commits or sync.may_leave
         if self._tells_registry:
-            sync = self._commit_log.take() or sync
+            sync = self._commit_sums.take() or sync
         self._count_commit(quorum, outcome)
         if self._changes_to_diloco(outer_step):
             text = f"the replicas change to DiLoCo after step {self.next_step - 1}"
@@ -402,7 +401,7 @@ class GradientEngine(OuterSync):
 
     def _log_last_commit(self) -> None:
         """Log it before the participants change. The controller then knows its holders."""
-        if (sync := self._commit_log.take()) is not None:
+        if (sync := self._commit_sums.take()) is not None:
             self._hooks.log_commit(sync)
 
     # -- a state from peers --------------------------------------------------------------------------------------------
@@ -447,7 +446,7 @@ class GradientEngine(OuterSync):
         self._donor.withdraw()
         self._has_committed, self._opener.failures = False, 0
         self._runner.discard()
-        self._commit_log.restart(self._outer_step, ())
+        self._commit_sums.restart(self._outer_step, ())
 
     def _load_from_peers(self, kept: _KeptState | None) -> Sync | None:
         """Return None if no peer is ahead of the ``kept`` state any more. Raises SyncFailed."""
@@ -543,7 +542,7 @@ class GradientEngine(OuterSync):
         self._hooks.retire(self._retired)
         self._opener.members = self._opener.members or [Member(*member) for member in header["members"]]
         self._opener.add_trained(header["trained"])
-        self._commit_log.restart(outer_step, header["losses"])
+        self._commit_sums.restart(outer_step, header["losses"])
         self._connections.peer_group.take_bytes()
         self._hooks.rewind(outer_step)
         return Sync(kind=SyncKind.HEALED, outer_step=outer_step)
@@ -553,7 +552,7 @@ class GradientEngine(OuterSync):
             "members": self._opener.members,
             "trained": list(self._opener.trained.items()),
             "retired": self._retired,
-            "losses": self._commit_log.losses(),
+            "losses": self._commit_sums.losses(),
             "extra": self._hooks.counters(),
             **self._state.frozen.header,
         }

@@ -17,10 +17,10 @@ import torch
 from torch import nn
 
 from elastic_train import runtime
-from elastic_train.diloco.buckets import BUFFERS, run_stages, working_device
+from elastic_train.diloco.common.arithmetic import Difference
+from elastic_train.diloco.common.pipeline import BUFFERS, run_stages, working_device
+from elastic_train.diloco.common.reduce import Bucket, Reducer
 from elastic_train.diloco.compress import BLOCK
-from elastic_train.diloco.outer_state import Difference
-from elastic_train.diloco.reduce import Bucket, Reducer
 from elastic_train.tensors.shards import local
 
 

@@ -27,13 +27,13 @@ import torch
 
 from elastic_train import runtime
 from elastic_train.config.derived import FIRST_PIECE_SHARE, PIECE_GROWTH
-from elastic_train.diloco.connections import Connections
+from elastic_train.diloco.common.connections import Connections
+from elastic_train.diloco.common.peer_endpoint import NO_STATE
+from elastic_train.diloco.common.peers import DonorOffer, Peers, Progress, by_slot
 from elastic_train.diloco.frozen import FROZEN, FROZEN_HASH
 from elastic_train.diloco.gradients.hooks import StepHooks
 from elastic_train.diloco.gradients.model_state import PARTS, ModelState, Piece
 from elastic_train.diloco.gradients.step import AveragedStep
-from elastic_train.diloco.peer_endpoint import NO_STATE
-from elastic_train.diloco.peers import DonorOffer, Peers, Progress, by_slot
 from elastic_train.futures import in_daemon_thread
 from elastic_train.lighthouse.members import Member
 from elastic_train.peer_ckpt.client import Donor, Fetched, TransferFailed

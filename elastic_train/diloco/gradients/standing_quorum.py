@@ -14,16 +14,16 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from elastic_train import runtime
-from elastic_train.diloco.attempt import AttemptResult, exchange_reports
-from elastic_train.diloco.connections import Connections
+from elastic_train.diloco.common.attempt import AttemptResult, exchange_reports
+from elastic_train.diloco.common.connections import Connections
+from elastic_train.diloco.common.peer_endpoint import NO_STATE
+from elastic_train.diloco.common.peers import NO_PEER, PeerState
+from elastic_train.diloco.common.quorum import FAST_POLL_S, QuorumWaiter
+from elastic_train.diloco.common.quorum_guard import HolderGuard, LiveMemberMissing, tolerated_by_joiner
+from elastic_train.diloco.common.reports import MemberReport, MemberStatus, classify
 from elastic_train.diloco.engine import IncompatibleReplica, LoopHooks, SyncFailed
 from elastic_train.diloco.gradients.shares import BatchShape, Share, deal
-from elastic_train.diloco.peer_endpoint import NO_STATE
-from elastic_train.diloco.peers import NO_PEER, PeerState
-from elastic_train.diloco.quorum import FAST_POLL_S, QuorumWaiter
-from elastic_train.diloco.quorum_guard import HolderGuard, LiveMemberMissing, tolerated_by_joiner
 from elastic_train.diloco.replica_group import ReplicaBroken
-from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus, classify
 from elastic_train.lighthouse.members import Member
 
 logger = logging.getLogger(__name__)

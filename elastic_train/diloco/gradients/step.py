@@ -13,19 +13,19 @@ from dataclasses import dataclass, fields, replace
 
 import torch
 
-from elastic_train.diloco.attempt import AttemptResult
-from elastic_train.diloco.commit import CommitOutcome, CommitResult
+from elastic_train.diloco.common.attempt import AttemptResult
+from elastic_train.diloco.common.commit import CommitOutcome, CommitResult
+from elastic_train.diloco.common.connections import Connections
+from elastic_train.diloco.common.recent_syncs import WINDOW
+from elastic_train.diloco.common.reduce import Reducer
+from elastic_train.diloco.common.reports import OUTLIER_RATIO
 from elastic_train.diloco.compress import make_codec
-from elastic_train.diloco.connections import Connections
 from elastic_train.diloco.gradients.hooks import PassResult, StepHooks
 from elastic_train.diloco.gradients.mean import GradientMean
 from elastic_train.diloco.gradients.model_state import ModelState
 from elastic_train.diloco.gradients.shares import BatchShape, MicroBatch, Share
 from elastic_train.diloco.gradients.standing_quorum import StandingQuorum
 from elastic_train.diloco.int_record import IntRecord, float_bits
-from elastic_train.diloco.recent_syncs import WINDOW
-from elastic_train.diloco.reduce import Reducer
-from elastic_train.diloco.votes_and_weights import OUTLIER_RATIO
 from elastic_train.exchange.communicator import ExchangeError
 from elastic_train.tensors.hashes import combine
 

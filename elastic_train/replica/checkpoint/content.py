@@ -33,6 +33,7 @@ from torchtitan.components.checkpointer.utils import canonical_fqn
 from elastic_train.config import ConfigError, DilocoConfig, RunConfig
 from elastic_train.config.engines import OuterStateKind
 from elastic_train.data.position import POSITIONS, PositionTable
+from elastic_train.diloco.common.recent_syncs import RecentSyncs
 from elastic_train.diloco.engine import OuterSync
 from elastic_train.diloco.model_tensors import (
     CARRIED,
@@ -41,10 +42,9 @@ from elastic_train.diloco.model_tensors import (
     synced_tensors,
     trained_tensors,
 )
-from elastic_train.diloco.outer_state import FlatFragment, split
-from elastic_train.diloco.recent_syncs import RecentSyncs
 from elastic_train.diloco.replica_group import ReplicaGroup
-from elastic_train.diloco.snapshot_publisher import OUTER
+from elastic_train.diloco.updates.outer_state import FlatFragment, split
+from elastic_train.diloco.updates.snapshot_publisher import OUTER
 from elastic_train.replica.checkpoint.host_copies import HostCopies, SnapshotPosition
 from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.replica.checkpoint.tensor_files import tensor_reader

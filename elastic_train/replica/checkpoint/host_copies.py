@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from elastic_train.diloco.snapshot_publisher import INNER
+from elastic_train.diloco.updates.snapshot_publisher import INNER
 from elastic_train.peer_ckpt.snapshot import Loan
 from elastic_train.tensors.shards import local
 

@@ -34,7 +34,7 @@ from torchft.manager import Manager
 from elastic_train import runtime
 from elastic_train.config import DilocoConfig, RunConfig
 from elastic_train.device import Device
-from elastic_train.diloco.quorum import StrangerInQuorum, replica_name
+from elastic_train.diloco.common.quorum import StrangerInQuorum, replica_name
 from elastic_train.exchange.libraries import accelerator_library
 from elastic_train.exchange.reconfigurable_group import Ended, Group, none_ended
 from elastic_train.lighthouse.liveness import HEARTBEATS_PER_TIMEOUT, MANAGER_HEARTBEATS_PER_TIMEOUT

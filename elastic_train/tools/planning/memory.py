@@ -41,7 +41,7 @@ _NORMALIZER_BYTES = 4
 _MUON_BYTES = 18
 """Nine bfloat16 copies at most: the shards alone and stacked, the matrix, the result, and five in an iteration."""
 _WIRE_BUCKETS = 6
-"""Three buckets are on their way at a time (``diloco/buckets.py``). Two members keep both their messages."""
+"""Three buckets are on their way at a time (``diloco/updates/buckets.py``). Two members keep both their messages."""
 _PASSING_BUCKETS = 6
 """Anchor and momentum of those three, if they come from the host."""
 _WORKING_BUCKETS = 6
@@ -60,7 +60,7 @@ _RUNTIME_BYTES = 2_000_000_000
 _CONTEXT_BYTES = 560_000_000
 """Assumed: a bare context on an H100."""
 _PREPARED_GROUPS = 3
-"""At most, for the likely next quorums (``diloco/group_planner.py``)."""
+"""At most, for the likely next quorums (``diloco/common/group_planner.py``)."""
 _COMMUNICATOR_BYTES = 250_000_000
 """Assumed: the buffers of one such group inside the rank, before its first operation."""
 _LIBRARY_PROCESSES = 2

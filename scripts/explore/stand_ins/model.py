@@ -27,9 +27,9 @@ from elastic_train.config import DilocoConfig
 from elastic_train.data.loader import Batch, ElasticDataLoader
 from elastic_train.data.position import ShardPosition
 from elastic_train.data.shards.opening import Samples, ShardSamples
+from elastic_train.diloco.common.recent_syncs import RecentSyncs
 from elastic_train.diloco.engine import OuterSync
-from elastic_train.diloco.outer_state import FlatFragment
-from elastic_train.diloco.recent_syncs import RecentSyncs
+from elastic_train.diloco.updates.outer_state import FlatFragment
 from elastic_train.replica.checkpoint.content import OuterContent
 from elastic_train.replica.checkpoint.host_copies import HostCopies
 from elastic_train.replica.checkpoint.storage import Checkpoint

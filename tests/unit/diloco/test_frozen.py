@@ -9,12 +9,12 @@ import torch
 from torch import nn
 
 from elastic_train.config import DilocoConfig
-from elastic_train.diloco.connections import Connections
-from elastic_train.diloco.elastic import ElasticEngine
+from elastic_train.diloco.common.connections import Connections
 from elastic_train.diloco.engine import Diverged, SyncKind
 from elastic_train.diloco.frozen import FrozenParameters
-from elastic_train.diloco.outer_state import flatten
 from elastic_train.diloco.schedule import OuterSchedule
+from elastic_train.diloco.updates.engine import ElasticEngine
+from elastic_train.diloco.updates.outer_state import flatten
 from tests.support.elastic_world import CONFIG, CPU, TOKENS, Replica, world
 
 OUTER = replace(CONFIG, outer_momentum=0.9, outer_weight_decay=0.1)

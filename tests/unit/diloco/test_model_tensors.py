@@ -10,14 +10,14 @@ import pytest
 import torch
 from torch import nn
 
-from elastic_train.diloco.attempt import AttemptRunner
+from elastic_train.diloco.common.quorum import Quorum, QuorumNumbering
+from elastic_train.diloco.common.reduce import ErrorFeedback, Reducer
 from elastic_train.diloco.compress import make_codec
-from elastic_train.diloco.contribution import Contribution, StoredGradient
 from elastic_train.diloco.model_tensors import persistent_buffers, synced_tensors
-from elastic_train.diloco.outer_optimizer import OuterOptimizer
-from elastic_train.diloco.outer_state import FlatFragment, flatten, split
-from elastic_train.diloco.quorum import Quorum, QuorumNumbering
-from elastic_train.diloco.reduce import ErrorFeedback, Reducer
+from elastic_train.diloco.updates.attempt import AttemptRunner
+from elastic_train.diloco.updates.contribution import Contribution, StoredGradient
+from elastic_train.diloco.updates.outer_optimizer import OuterOptimizer
+from elastic_train.diloco.updates.outer_state import FlatFragment, flatten, split
 from tests.support.peer_groups import CPU, members
 from tests.support.reports import REPORT
 from tests.support.sync_fakes import FakeRequest

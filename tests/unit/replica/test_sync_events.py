@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 import torch
 
+from elastic_train.diloco.common.recent_syncs import LossSpike
+from elastic_train.diloco.common.reports import Excess
 from elastic_train.diloco.engine import StateSource, Sync, SyncKind
-from elastic_train.diloco.recent_syncs import LossSpike
-from elastic_train.diloco.votes_and_weights import Excess
 from elastic_train.event_types import EVENTS
 from elastic_train.events import EventWriter
 from elastic_train.replica.sync_events import SyncEvents

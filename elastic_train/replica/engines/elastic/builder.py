@@ -1,4 +1,4 @@
-"""Builds the elastic engine (``diloco/elastic.py``) on a rank, and makes the replica a member at the Lighthouse."""
+"""Builds the elastic engine (``diloco/updates/engine.py``) on a rank, and makes the replica a member at the Lighthouse."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from elastic_train import runtime, titan_fixes
 from elastic_train.config import digest
 from elastic_train.config.optimizer_checks import rounds_stochastically
 from elastic_train.device import numa_node_of
-from elastic_train.diloco.buckets import working_device
-from elastic_train.diloco.connections import Connections
-from elastic_train.diloco.elastic import ElasticEngine
+from elastic_train.diloco.common.connections import Connections
+from elastic_train.diloco.common.group_planner import GroupPlanner
+from elastic_train.diloco.common.pipeline import working_device
+from elastic_train.diloco.common.quorum import QuorumRequest, await_members
+from elastic_train.diloco.common.settings import EngineSettings, TransferSettings
 from elastic_train.diloco.engine import LoopHooks, OuterSync, SyncFailed
 from elastic_train.diloco.frozen import FrozenParameters
 from elastic_train.diloco.gradients.engine import GradientEngine
 from elastic_train.diloco.gradients.model_state import ModelState
-from elastic_train.diloco.group_planner import GroupPlanner
 from elastic_train.diloco.model_tensors import layout_digest, layout_of
-from elastic_train.diloco.outer_state import flatten, split
-from elastic_train.diloco.quorum import QuorumRequest, await_members
-from elastic_train.diloco.settings import EngineSettings, TransferSettings
-from elastic_train.diloco.snapshot_publisher import OUTER
+from elastic_train.diloco.updates.engine import ElasticEngine
+from elastic_train.diloco.updates.outer_state import flatten, split
+from elastic_train.diloco.updates.snapshot_publisher import OUTER
 from elastic_train.events import EventWriter
 from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.lighthouse.members import JoinStage, Member

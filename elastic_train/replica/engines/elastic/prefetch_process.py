@@ -25,10 +25,10 @@ from elastic_train import runtime, titan_fixes
 from elastic_train.config import RunConfig
 from elastic_train.config.derived import init_timeout_s
 from elastic_train.device import numa_node_of
-from elastic_train.diloco.peers import Peers
-from elastic_train.diloco.prefetch import Prefetcher
+from elastic_train.diloco.common.peers import Peers
+from elastic_train.diloco.common.settings import TransferSettings
 from elastic_train.diloco.replica_group import ReplicaGroup
-from elastic_train.diloco.settings import TransferSettings
+from elastic_train.diloco.updates.prefetch import Prefetcher
 from elastic_train.events import EventWriter
 from elastic_train.futures import in_daemon_thread
 from elastic_train.lighthouse.registry_client import RegistryClient

@@ -6,7 +6,7 @@ import torch.distributed as dist
 
 from elastic_train import titan_fixes
 from elastic_train.diloco.engine import COLD_START_STEP, NoPeerState
-from elastic_train.diloco.outer_state import split
+from elastic_train.diloco.updates.outer_state import split
 from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.net.tls import tls_of
 from elastic_train.replica.checkpoint.content import OuterContent

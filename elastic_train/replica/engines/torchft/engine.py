@@ -33,8 +33,8 @@ from elastic_train.config import DilocoConfig
 from elastic_train.diloco.engine import COLD_START_STEP, FaultHook, NoPeerState, OuterSync, Sync, SyncFailed, SyncKind
 from elastic_train.diloco.interval import Interval, Trained
 from elastic_train.diloco.model_tensors import frozen_parameters, persistent_buffers, trained_tensors
-from elastic_train.diloco.outer_optimizer import PLAIN_MEAN, OuterOptimizer
 from elastic_train.diloco.schedule import OuterSchedule
+from elastic_train.diloco.updates.outer_optimizer import PLAIN_MEAN, OuterOptimizer
 from elastic_train.tensors.hashes import combine_hashes, hash_tensors
 from elastic_train.tensors.shards import export_optimizer, export_tensors, load_optimizer, load_tensors
 

@@ -12,8 +12,8 @@ from torch import nn
 
 from elastic_train.device import numa_node_of
 from elastic_train.diloco.engine import TrainerHooks
-from elastic_train.diloco.outer_state import flatten
-from elastic_train.diloco.snapshot_publisher import INNER, OUTER, SnapshotPublisher, full_hash
+from elastic_train.diloco.updates.outer_state import flatten
+from elastic_train.diloco.updates.snapshot_publisher import INNER, OUTER, SnapshotPublisher, full_hash
 from elastic_train.peer_ckpt.channel import Channels, library_of
 from elastic_train.peer_ckpt.client import Donor, PeerClient
 from elastic_train.peer_ckpt.server import PeerServer

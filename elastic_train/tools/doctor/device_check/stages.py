@@ -13,13 +13,14 @@ from torch import nn
 
 from elastic_train.config import ConfigError
 from elastic_train.device import detect
-from elastic_train.diloco.arithmetic import WeightedSum, encode, probe
-from elastic_train.diloco.buckets import Averager
+from elastic_train.diloco.common.arithmetic import Difference, WeightedSum, encode
+from elastic_train.diloco.common.peer_collectives import PeerGroup
+from elastic_train.diloco.common.reduce import ErrorFeedback, Reducer
 from elastic_train.diloco.compress import BLOCK, make_codec
-from elastic_train.diloco.outer_optimizer import OuterOptimizer
-from elastic_train.diloco.outer_state import Difference, FlatFragment
-from elastic_train.diloco.peer_collectives import PeerGroup
-from elastic_train.diloco.reduce import ErrorFeedback, Reducer
+from elastic_train.diloco.updates.buckets import Averager
+from elastic_train.diloco.updates.outer_optimizer import OuterOptimizer
+from elastic_train.diloco.updates.outer_state import FlatFragment
+from elastic_train.diloco.updates.outer_step import probe
 from elastic_train.exchange.communicator import Library
 from elastic_train.exchange.libraries import accelerator_library
 from elastic_train.exchange.reconfigurable_group import Group

@@ -7,9 +7,9 @@ import pytest
 import torch
 from torch import nn
 
+from elastic_train.diloco.common.reduce import Reducer
 from elastic_train.diloco.compress import make_codec
 from elastic_train.diloco.gradients.mean import GradientMean
-from elastic_train.diloco.reduce import Reducer
 from elastic_train.exchange.communicator import ExchangeError
 from tests.support.peer_groups import TIMEOUT_S, members
 

@@ -6,11 +6,11 @@ from types import SimpleNamespace
 import pytest
 
 from elastic_train.config import DilocoConfig
-from elastic_train.diloco.attempt import AttemptResult
+from elastic_train.diloco.common.attempt import AttemptResult
+from elastic_train.diloco.common.peer_endpoint import NO_STATE
+from elastic_train.diloco.common.reports import MemberReport
 from elastic_train.diloco.engine import SyncFailed
 from elastic_train.diloco.gradients.standing_quorum import QuorumOpener, classify_states
-from elastic_train.diloco.peer_endpoint import NO_STATE
-from elastic_train.diloco.votes_and_weights import MemberReport
 from elastic_train.lighthouse.members import Member
 
 SOUND, FLIPPED, HUGE, NAN = (7, 1, 0.5), (7, 2, 0.5), (7, 3, 1e4), (7, 4, math.inf)

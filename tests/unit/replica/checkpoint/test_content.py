@@ -6,7 +6,7 @@ from torch import nn
 
 from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
-from elastic_train.diloco.outer_state import flatten, split
+from elastic_train.diloco.updates.outer_state import flatten, split
 from elastic_train.replica.checkpoint.content import (
     OuterContent,
     by_parameter,

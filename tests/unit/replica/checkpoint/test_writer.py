@@ -24,7 +24,7 @@ from torchtitan.components.checkpoint import CheckpointManager
 
 from elastic_train.config import ConfigError, OptimizerConfig
 from elastic_train.data.position import PositionTable, ShardPosition
-from elastic_train.diloco.outer_state import flatten
+from elastic_train.diloco.updates.outer_state import flatten
 from elastic_train.replica.checkpoint import completion, storage, tensor_files
 from elastic_train.replica.checkpoint import writer as writing
 from elastic_train.replica.checkpoint.content import copy_parameters, fill_fragments

@@ -13,7 +13,7 @@ from torchft.manager import REPLICA_ID_KEY, Manager
 
 from elastic_train.config import DilocoConfig
 from elastic_train.device import Device
-from elastic_train.diloco.quorum import Quorum, QuorumRequest, StrangerInQuorum
+from elastic_train.diloco.common.quorum import Quorum, QuorumRequest, StrangerInQuorum
 from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.replica.engines.manager import ManagerAddress, make_group, make_manager, slot_of
 from tests.support.programs import running
@@ -153,7 +153,7 @@ import sys
 from datetime import timedelta
 import torch.distributed as dist
 from elastic_train.device import Device
-from elastic_train.diloco.quorum import QuorumRequest
+from elastic_train.diloco.common.quorum import QuorumRequest
 from elastic_train.replica.engines.manager import ManagerAddress, make_manager
 from elastic_train.exchange.reconfigurable_group import Group
 from tests.support.torchft_replicas import HOST, OUTER

@@ -30,7 +30,7 @@ from elastic_train.data.position import ShardPosition
 from elastic_train.data.shards.opening import open_documents
 from elastic_train.data.sources import find_source
 from elastic_train.diloco.engine import Sync, SyncKind
-from elastic_train.diloco.outer_state import flatten, split
+from elastic_train.diloco.updates.outer_state import flatten, split
 from elastic_train.replica.drain_request import DrainRequest
 from elastic_train.replica.evaluation.evaluator import Evaluator
 from elastic_train.replica.health.heartbeat import Phase

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 from elastic_train.config import OptimizerConfig
-from elastic_train.diloco.outer_state import FlatFragment
+from elastic_train.diloco.updates.outer_state import FlatFragment
 from elastic_train.replica.titan import rounding
 from elastic_train.replica.titan.optimizers import InnerOptimizers
 from elastic_train.replica.titan.rounding import round_stochastically

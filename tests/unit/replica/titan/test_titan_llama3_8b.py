@@ -18,7 +18,7 @@ from torchtitan.distributed import ParallelDims
 from torchtitan.distributed.utils import get_spmd_backend, set_spmd_backend
 
 from elastic_train.config import load_config
-from elastic_train.diloco.outer_state import split
+from elastic_train.diloco.updates.outer_state import split
 from elastic_train.replica.titan.translate import translate
 from elastic_train.tools.planning.memory import share_of
 from tests.support.paths import CONFIGS

@@ -1,6 +1,6 @@
 import pytest
 
-from elastic_train.diloco import quorum_guard
+from elastic_train.diloco.common import quorum_guard
 from scripts.explore import planted_bugs
 from scripts.explore.planted_bugs import BUGS, Change, planted
 from scripts.explore.schedule import draw

@@ -6,7 +6,7 @@ import pytest
 
 from elastic_train import runtime
 from elastic_train.config import DilocoConfig
-from elastic_train.diloco.quorum import QuorumRequest
+from elastic_train.diloco.common.quorum import QuorumRequest
 from elastic_train.exchange import store
 from elastic_train.lighthouse import actor, liveness
 from elastic_train.replica.engines import manager

@@ -1,0 +1,120 @@
+"""The members and the result of an attempt at an outer step, and the exchange of reports that begins it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+
+import torch
+
+from elastic_train.diloco.common.peer_collectives import PeerGroup
+from elastic_train.diloco.common.quorum import Quorum, QuorumNumbering
+from elastic_train.diloco.common.reports import (
+    Excess,
+    MemberReport,
+    MemberStatus,
+    classify,
+    excess,
+)
+from elastic_train.diloco.engine import IncompatibleReplica
+
+
+@dataclass(kw_only=True)
+class AttemptResult:
+    """The result of an attempt on this rank, partial if the attempt failed."""
+
+    quorum: Quorum | None = None
+    reports: list[MemberReport] = field(default_factory=list)
+    statuses: list[MemberStatus] = field(default_factory=list)
+    commits_since: int = 0
+    """Commits since the reports. With averaged gradients, one quorum makes many."""
+    progress: torch.Tensor | None = None
+    """The sum of the participants' ``Contribution.progress``."""
+    candidate_hash: int = 0
+    """Hash of this rank's part of the candidate."""
+    complete: bool = False
+    """Whether all data has arrived and, on a participant, the candidate is computed."""
+    error: Exception | None = None
+    wait_s: float = 0.0
+    ready_at: float = 0.0
+    """Monotonic time in seconds from which the replica waited only for this attempt."""
+
+    @property
+    def id(self) -> str:
+        """The attempt's name in the attempt log: unique, and the same on all members."""
+        assert self.quorum is not None
+        return f"{self.quorum.key:x}.{self.outer_step + 1}"
+
+    @property
+    def is_participant(self) -> bool:
+        """Whether the reports have arrived, and this replica counts in the average."""
+        return bool(self.statuses) and self.status is MemberStatus.OK
+
+    @property
+    def status(self) -> MemberStatus:
+        """This replica's status."""
+        assert self.quorum is not None
+        return self.statuses[self.quorum.rank]
+
+    @property
+    def participants(self) -> list[MemberReport]:
+        """The reports of the participants: the members that count in the average."""
+        return self._with_status(MemberStatus.OK)
+
+    @property
+    def compared(self) -> list[MemberReport]:
+        """The reports of participants and outliers: the members with the newest anchor and a finite update."""
+        return self._with_status(MemberStatus.OK, MemberStatus.OUTLIER)
+
+    @property
+    def excess(self) -> Excess:
+        """How this replica's update compares with the usual."""
+        assert self.quorum is not None
+        return excess(self.reports[self.quorum.rank], self.compared)
+
+    @property
+    def outer_step(self) -> int:
+        """The participants' outer step."""
+        return max(report.outer_step for report in self.reports) + self.commits_since
+
+    def _with_status(self, *wanted: MemberStatus) -> list[MemberReport]:
+        return [report for report, status in zip(self.reports, self.statuses, strict=True) if status in wanted]
+
+
+def exchange_reports(
+    attempt: AttemptResult,
+    report: MemberReport,
+    peer_group: PeerGroup,
+    numbering: QuorumNumbering,
+    classify: Callable[[Sequence[MemberReport]], list[MemberStatus]] = classify,
+) -> int:
+    """Fill in the reports and statuses of an attempt that has its quorum. Return the quorum's display number.
+
+    Raises:
+        IncompatibleReplica: this replica is foreign.
+        RuntimeError: another member is, or the exchange failed.
+    """
+    assert attempt.quorum is not None
+    peer_group.set_members(attempt.quorum.rank, len(attempt.quorum.replica_ids))
+    numbering.record(attempt.quorum)
+    report = replace(report, id_base=numbering.base)
+    attempt.reports = [MemberReport.from_ints(ints) for ints in peer_group.gather_ints(report.to_ints())]
+    # Include the incarnation, because torchft's replica id survives a restart.
+    peer_group.names = tuple(f"{report.slot}.{report.incarnation}" for report in attempt.reports)
+    number = numbering.agree([report.id_base for report in attempt.reports])
+    attempt.statuses = classify(attempt.reports)
+    foreign = [
+        report.slot
+        for report, status in zip(attempt.reports, attempt.statuses, strict=True)
+        if status is MemberStatus.FOREIGN
+    ]
+    if report.slot in foreign:
+        peers = sorted({peer.slot for peer in attempt.reports} - set(foreign))
+        raise IncompatibleReplica(
+            f"replica {report.slot} has another config or other parameter shapes than most of its peers "
+            f"({peers}), or its device rounds otherwise "
+            "or has another NCCL (compare `arithmetic` in the ranks' logs): start all replicas from one config"
+        )
+    if foreign:
+        raise RuntimeError(f"replicas {foreign} run another config or model and are kept out")
+    return number

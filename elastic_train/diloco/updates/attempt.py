@@ -1,0 +1,173 @@
+"""One attempt at an outer step on one rank: from the quorum to the candidate for the next anchor.
+
+An attempt exchanges data only with peers, never within the replica, so it can overlap with inner steps. It records
+errors in its result, and never changes parameters, anchor or momentum.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+
+import torch
+
+from elastic_train import runtime
+from elastic_train.device import side_stream
+from elastic_train.diloco.common.attempt import AttemptResult, exchange_reports
+from elastic_train.diloco.common.peer_collectives import PeerGroup
+from elastic_train.diloco.common.quorum import QuorumNumbering, QuorumRequest
+from elastic_train.diloco.common.reduce import ErrorFeedback, Reducer
+from elastic_train.diloco.common.reports import MemberReport, MemberStatus, averaging_weights
+from elastic_train.diloco.engine import FaultHook, IncompatibleReplica
+from elastic_train.diloco.updates.buckets import Averager
+from elastic_train.diloco.updates.contribution import Contribution
+from elastic_train.diloco.updates.outer_optimizer import OuterOptimizer
+from elastic_train.diloco.updates.outer_state import FlatFragment
+
+logger = logging.getLogger(__name__)
+
+
+class NonFiniteMean(RuntimeError):
+    """A member's data became non-finite after its report. The next attempt identifies the member."""
+
+
+class AttemptRunner:
+    """Runs attempts with the buffers of one rank."""
+
+    def __init__(
+        self,
+        *,
+        request: QuorumRequest,
+        numbering: QuorumNumbering,
+        peer_group: PeerGroup,
+        reducer: Reducer,
+        outer: OuterOptimizer,
+        fragments: Sequence[FlatFragment],
+        weighting: str,
+        bucket_bytes: int,
+        on_fault_point: FaultHook,
+        guard: Callable[[AttemptResult], None],
+        on_quorum: Callable[[int, Sequence[MemberReport]], None],
+    ) -> None:
+        """
+        Args:
+            fragments: in the order in which they sync, one in each outer step.
+            guard: receives the attempt with its reports, and raises ``LiveMemberMissing`` to prevent the commit.
+            on_quorum: receives the quorum's display number and the reports, after the guard and before any data.
+        """
+        self._request = request
+        self._numbering = numbering
+        self._peer_group = peer_group
+        self._outer = outer
+        self._fragments = fragments
+        self._weighting = weighting
+        self._averager = Averager(reducer, bucket_bytes)
+        self._on_fault_point = on_fault_point
+        self._guard = guard
+        self._on_quorum = on_quorum
+
+    def run(self, contribution: Contribution, feedback: ErrorFeedback | None) -> AttemptResult:
+        """Take the requested quorum, exchange reports and data, and compute the candidate."""
+        attempt = AttemptResult()
+        try:
+            attempt.quorum = self._request.take()
+            number = exchange_reports(attempt, contribution.report, self._peer_group, self._numbering)
+            self._guard(attempt)
+            self._on_quorum(number, attempt.reports)
+            self._reduce(contribution, feedback, attempt)
+            attempt.complete = True
+        except IncompatibleReplica:
+            raise
+        except Exception as error:
+            logger.info("the attempt at outer step %d failed: %s", contribution.report.outer_step + 1, error)
+            attempt.error = error
+            # Closing the connections releases the peers that wait for this rank.
+            self._peer_group.abort()
+        return attempt
+
+    def _reduce(self, contribution: Contribution, feedback: ErrorFeedback | None, attempt: AttemptResult) -> None:
+        # A member that is behind is due for another fragment. It sends zeros for the participants' fragment.
+        fragment = self._fragments[attempt.outer_step % len(self._fragments)]
+        participates = [status is MemberStatus.OK for status in attempt.statuses]
+        tokens = [report.weight_tokens for report in attempt.reports]
+        weights = averaging_weights(tokens, participates, self._weighting)  # type: ignore[arg-type]
+        is_participant = attempt.is_participant
+        total = contribution.progress.clone() if is_participant else torch.zeros_like(contribution.progress)
+        self._peer_group.all_reduce(total, metadata=True)
+        attempt.progress = total
+        candidate = self._averager.run(
+            fragment,
+            self._outer.after(attempt.outer_step // len(self._fragments)) if is_participant else None,
+            weights,
+            stored=contribution.stored,
+            feedback=feedback,
+            on_first_exchange=lambda: self._on_fault_point("reduce"),
+        )
+        if not candidate.is_finite:
+            # This replica or a peer reported finite data, and then sent non-finite data.
+            raise NonFiniteMean("the average of the updates is not finite")
+        if is_participant:
+            attempt.candidate_hash = candidate.hash
+
+
+class BackgroundAttempt:
+    """An attempt that overlaps with inner steps. Its thread waits for the quorum, then runs the attempt."""
+
+    _POLL_S = 0.05
+
+    def __init__(
+        self,
+        request: QuorumRequest,
+        peer_group: PeerGroup,
+        compute_candidate: Callable[[], AttemptResult],
+        device: torch.device,
+    ) -> None:
+        """The thread works on a stream of its own on ``device``."""
+        self._device = device
+        self._request = request
+        self._peer_group = peer_group
+        self._compute_candidate = compute_candidate
+        self._cancelled = runtime.Event()
+        self._result: AttemptResult | None = None
+        self._error: BaseException | None = None
+        self._lock = runtime.Lock()
+        self.began = False
+        """Whether the quorum has arrived and the attempt has started."""
+        self._thread = runtime.Thread(target=self._run, name="outer_sync", daemon=True)
+        self._thread.start()
+
+    def cancel(self) -> bool:
+        """Stop waiting for the quorum, whose request stays pending. Return False if it is too late: call ``wait``."""
+        with self._lock:
+            if self.began:
+                return False
+            self._cancelled.set()
+        self._thread.join()
+        return True
+
+    def wait(self, on_alive: Callable[[], None]) -> AttemptResult:
+        """Wait for the running attempt to end. Call ``on_alive`` whenever it makes progress."""
+        seen = -1
+        while self._thread.is_alive():
+            self._thread.join(self._POLL_S)
+            if self._peer_group.operations != seen:
+                seen = self._peer_group.operations
+                on_alive()
+        if self._error is not None:
+            raise self._error
+        assert self._result is not None
+        return self._result
+
+    def _run(self) -> None:
+        try:
+            while not self._request.wait(self._POLL_S):
+                if self._cancelled.is_set():
+                    return
+            with self._lock:
+                if self._cancelled.is_set():
+                    return
+                self.began = True
+            with side_stream(self._device):
+                self._result = self._compute_candidate()
+        except BaseException as error:
+            self._error = error
