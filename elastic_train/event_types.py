@@ -4,8 +4,9 @@ Programs that read logs rely on these names and fields. New ones may be added; n
 ``python -m scripts.reference`` generates docs/events.md from this module, so its texts are Markdown.
 
 To add an event, list it here and write it with ``emit``. Give a new field its check in ``FIELD_CHECKS``
-(``events.py``). Handle it in ``run_state/state.py`` if it affects the run's state. If the console should show it, add a
-message to ``observe/messages.py``, and words of that message here. Then run ``make docs``.
+(``events.py``). Handle it in ``run_state/state.py`` if it affects the run's state. If the controller acts on it, give
+it a class in ``orchestrator/control_events.py``. If the console should show it, add a message to
+``observe/messages.py``, and words of that message here. Then run ``make docs``.
 """
 
 from __future__ import annotations

@@ -4,10 +4,9 @@ Metrics, summary, live view and tests read nothing else, so the log must survive
 is a single write, made before the writer acts. A process killed during a write leaves at worst one torn line, and the
 neighbouring lines stay intact.
 
-The log is also a control channel. From the events that it reads back, the controller drives each replica's state
-machine and tracks which processes to kill and which replicas hold the state. An event can make it kill the Lighthouse.
-A ReplicaActor reads the log to find fired faults and orphaned processes. So changing the order or the fields of events
-changes how a run behaves.
+The log is also a control channel: ``orchestrator/control_events.py`` lists the events and fields on which the
+controller acts. A ReplicaActor reads the log to find fired faults and orphaned processes. So changing the order or the
+fields of events changes how a run behaves.
 """
 
 from __future__ import annotations

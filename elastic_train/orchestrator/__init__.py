@@ -5,6 +5,7 @@ The run:
 - ``run``: checks a config, creates the run folder, and starts the manager
 - ``manager``: the whole run, from start to shutdown
 - ``run_context``: the state that all slots share
+- ``control_events``: the events and fields on which the controller acts
 - ``run_folder``: the paths of a run's output
 - ``run_length``: counts the steps that ``training.epochs`` takes
 - ``run_start``: the first events of a run, with its tokens and the runs before it

@@ -17,6 +17,7 @@ from typing import NamedTuple
 from elastic_train.events import EventLog, Record
 from elastic_train.futures import cancel_all, from_storage
 from elastic_train.orchestrator.actor_handle import ReplicaActorHandle, ReplicaActorLost
+from elastic_train.orchestrator.control_events import Compiled, FailureDetected, FirstStep, SyncCommitted, control_event
 from elastic_train.orchestrator.run_folder import RunFolder
 from elastic_train.replica.compilation.archive import Archive, DamagedArchive
 from elastic_train.replica.compilation.folder import PIECE_BYTES
@@ -117,26 +118,30 @@ class CompileStore:
         except (ReplicaActorLost, TimeoutError) as error:
             logger.warning("%s has not got its compile archives: %r", handle.host_name, error)
 
-    def _on_event(self, event: Record) -> None:
-        slot = event.get("replica", -1)
-        if event["event"] == "compiled" and (handle := self._handles.get(_SlotArchive(slot, event.get("archive", "")))):
-            # A rank packs only after a step.
-            self._proven.add(event["archive"])
-            self._announced.put_nowait(_Announcement(handle, event["archive"], event["serial"]))
-        elif event["event"] == "first_step" and (tried := self._untried.pop(slot, None)):
-            self._proven |= tried
-            self._uncommitted_slots.add(slot)
-        elif event["event"] == "sync_committed" and event["tokens"]:
-            self._uncommitted_slots.discard(slot)
-        elif event["event"] == "failure_detected":
-            untried = self._untried.pop(slot, set())
-            # A checksum does not show that the code in an archive runs on this host.
-            has_crashed = untried and event["cause"] in _MAY_BE_THE_CACHE and event.get("signal") not in _FROM_OUTSIDE
-            if has_crashed or (slot in self._uncommitted_slots and event["cause"] == "non_finite"):
-                logger.warning("replica %d failed soon after its start, so it starts without compile archives", slot)
-                self._suspect_slots.add(slot)
-                for name in untried - self._proven:
-                    self._drop(name)
+    def _on_event(self, record: Record) -> None:
+        match event := control_event(record):
+            case Compiled() if handle := self._handles.get(_SlotArchive(event.replica, event.archive)):
+                # A rank packs only after a step.
+                self._proven.add(event.archive)
+                self._announced.put_nowait(_Announcement(handle, event.archive, event.serial))
+            case FirstStep() if tried := self._untried.pop(event.replica, None):
+                self._proven |= tried
+                self._uncommitted_slots.add(event.replica)
+            case SyncCommitted() if event.tokens:
+                self._uncommitted_slots.discard(event.replica)
+            case FailureDetected():
+                self._on_failure(event)
+
+    def _on_failure(self, failure: FailureDetected) -> None:
+        slot = failure.replica
+        untried = self._untried.pop(slot, set())
+        # A checksum does not show that the code in an archive runs on this host.
+        has_crashed = untried and failure.cause in _MAY_BE_THE_CACHE and failure.signal not in _FROM_OUTSIDE
+        if has_crashed or (slot in self._uncommitted_slots and failure.cause == "non_finite"):
+            logger.warning("replica %d failed soon after its start, so it starts without compile archives", slot)
+            self._suspect_slots.add(slot)
+            for name in untried - self._proven:
+                self._drop(name)
 
     def _use(self, name: str) -> Archive | None:
         if name in self._archives:

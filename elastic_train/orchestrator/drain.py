@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from elastic_train.events import Record
 from elastic_train.lifecycle import ReplicaState
+from elastic_train.orchestrator.control_events import SyncCommitted, control_event
 from elastic_train.orchestrator.last_state import log_unreported_checkpoint, wait_for_orphan_writes, write_last_state
 from elastic_train.orchestrator.run_attempt import RunAttempt
 from elastic_train.orchestrator.run_context import RunContext
@@ -37,7 +38,7 @@ class Drain:
         self._run = run
         self._slots = slots
         self._merge_all = merge_all
-        self._last_commit: Record | None = None
+        self._last_commit: SyncCommitted | None = None
         """The newest ``sync_committed`` since the drain began."""
         self._written_step = 0
         """The outer step that the drain has written. The event that tells of it may be late."""
@@ -117,16 +118,14 @@ class Drain:
         while any(map(self._may_commit, self._holders())) and self._run.clock.monotonic() < self._commits_until:
             await asyncio.sleep(_POLL_S)
 
-    def _on_event(self, event: Record) -> None:
-        last_commit = self._last_commit
-        if event["event"] == "sync_committed" and (
-            last_commit is None or event["outer_step"] > last_commit["outer_step"]
-        ):
-            self._last_commit = event
+    def _on_event(self, record: Record) -> None:
+        match event := control_event(record):
+            case SyncCommitted() if self._last_commit is None or event.outer_step > self._last_commit.outer_step:
+                self._last_commit = event
 
     def _may_commit(self, slot: ReplicaSlot) -> bool:
         """A replica that a majority has left out never commits alone."""
-        is_member = self._last_commit is None or slot.slot in self._last_commit["participants"]
+        is_member = self._last_commit is None or slot.slot in self._last_commit.participants
         return is_member and slot.state is ReplicaState.DRAINING and not slot.has_left
 
     async def _wait_for_joiner(self) -> None:

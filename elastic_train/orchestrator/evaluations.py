@@ -15,6 +15,7 @@ from typing import NamedTuple, Protocol
 from elastic_train.config import RunConfig
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.events import EventLog, Record
+from elastic_train.orchestrator import control_events
 from elastic_train.orchestrator.actor_handle import ReplicaActorLost
 from elastic_train.orchestrator.run_attempt import RunAttempt
 from elastic_train.replica.evaluation.turns import evaluating_slot
@@ -28,9 +29,6 @@ _ATTEMPTS = 3
 
 _REMEMBERED = 1024
 """Outer steps. No replica's commit is read that much later than another's."""
-
-_LOADED = frozenset({"heal_finished", "caught_up"})
-_GONE = frozenset({"failure_detected", "fenced", "replica_left", "replica_finished"})
 
 
 class EvaluatingReplica(Protocol):
@@ -81,23 +79,32 @@ class EvaluationLedger:
         self._newest = 0
         """The highest outer step in ``evaluated``."""
 
-    def apply(self, event: Record) -> None:
+    def apply(self, record: Record) -> None:
         """Apply the next event. Those of one replica come in order, those of several in any."""
-        name = event["event"]
-        if name == "validated":
-            self.evaluated.add(event["outer_step"])
-            self._newest = max(self._newest, event["outer_step"])
-            self._turns.pop(event["outer_step"], None)
-            self._lost.pop(event["outer_step"], None)
-        elif name == "sync_committed":
-            self._commit(event["replica"], event["outer_step"], event["participants"])
-        elif name in _LOADED:
-            self._versions[event["replica"]] = _ModelVersion(event["outer_step"], committed=False)
-        elif name in _GONE:
-            self._versions.pop(event["replica"], None)
-        elif name == "run_restored":
-            self._restore(event["outer_step"], event["inner_step"], event["replicas"])
-        if name in _LOADED | _GONE and event["replica"] == self._asked_slot:
+        match event := control_events.control_event(record):
+            case control_events.Validated():
+                self.evaluated.add(event.outer_step)
+                self._newest = max(self._newest, event.outer_step)
+                self._turns.pop(event.outer_step, None)
+                self._lost.pop(event.outer_step, None)
+            case control_events.SyncCommitted():
+                self._commit(event.replica, event.outer_step, event.participants)
+            case control_events.HealFinished() | control_events.CaughtUp():
+                self._versions[event.replica] = _ModelVersion(event.outer_step, committed=False)
+                self._give_up_request(event.replica)
+            case (
+                control_events.FailureDetected()
+                | control_events.Fenced()
+                | control_events.ReplicaLeft()
+                | control_events.ReplicaFinished()
+            ):
+                self._versions.pop(event.replica, None)
+                self._give_up_request(event.replica)
+            case control_events.RunRestored():
+                self._restore(event.outer_step, event.inner_step, event.replicas)
+
+    def _give_up_request(self, slot: int) -> None:
+        if slot == self._asked_slot:
             self._asked_slot = None
 
     @property

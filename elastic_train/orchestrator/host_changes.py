@@ -10,6 +10,7 @@ from elastic_train.config import ConfigError, EnvironmentProblem
 from elastic_train.config.scheduler.host_list import expand
 from elastic_train.events import Record
 from elastic_train.lifecycle import ReplicaState
+from elastic_train.orchestrator import control_events
 from elastic_train.orchestrator.control_socket import Reply, Request
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.scheduler.ssh import SshScheduler
@@ -100,9 +101,9 @@ class HostChanges:
             return "used"
         return "failed" if self._ssh is not None and self._ssh.has_failed(host) else "free"
 
-    def _on_event(self, event: Record) -> None:
-        match event["event"]:
-            case "allocation_granted":
-                self._hosts_by_slot[event["replica"]] = event["hosts"]
-            case "allocation_requested" | "replica_retired":
-                self._hosts_by_slot.pop(event["replica"], None)
+    def _on_event(self, record: Record) -> None:
+        match event := control_events.control_event(record):
+            case control_events.AllocationGranted():
+                self._hosts_by_slot[event.replica] = event.hosts
+            case control_events.AllocationRequested() | control_events.ReplicaRetired():
+                self._hosts_by_slot.pop(event.replica, None)

@@ -24,6 +24,7 @@ from elastic_train.lighthouse.liveness import is_responding
 from elastic_train.lighthouse.members import Membership
 from elastic_train.net.tls import tls_of
 from elastic_train.orchestrator.addresses import ReservedPort
+from elastic_train.orchestrator.control_events import FaultInjected, control_event
 from elastic_train.orchestrator.restart_policy import backoff_s
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.run_end import RunResult
@@ -351,10 +352,11 @@ class LighthouseSupervisor:
             ) from error
         return Ports(registry=self._reserved_ports[0].number, lighthouse=self._reserved_ports[-1].number)
 
-    def _on_event(self, event: Record) -> None:
+    def _on_event(self, record: Record) -> None:
         """Carry out a fault of kind ``lighthouse``. The rank at the fault point only logs it."""
-        if event["event"] == "fault_injected" and event["kind"] == "lighthouse" and self._process is not None:
-            self._process.kill()
+        match control_event(record):
+            case FaultInjected(kind="lighthouse") if self._process is not None:
+                self._process.kill()
 
 
 def _is_free(host: str, port: int) -> bool:

@@ -17,6 +17,7 @@ from elastic_train.event_types import ASKED_TO_LEAVE, PREEMPTED
 from elastic_train.events import Record
 from elastic_train.futures import cancel_all
 from elastic_train.lifecycle import IllegalTransition, ReplicaLifecycle, ReplicaState, Trigger
+from elastic_train.orchestrator import control_events
 from elastic_train.orchestrator.actor_group import ReplicaActorGroup
 from elastic_train.orchestrator.actor_handle import ReplicaActorLost
 from elastic_train.orchestrator.last_state import save_unless_safe, spare_orphans_if_needed
@@ -38,15 +39,6 @@ from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.incarnation import Incarnation, TrainEnd, TrainResult, schedule_of
 
 logger = logging.getLogger(__name__)
-
-_LIFECYCLE_OF_EVENT = {
-    "heal_started": Trigger.HEAL_STARTED,
-    "heal_finished": Trigger.HEAL_FINISHED,
-    "joined": Trigger.JOINED,
-    "drain_started": Trigger.DRAIN,
-}
-
-_HAS_OUTER_STEP = frozenset({"sync_committed", "caught_up", "heal_finished", "replica_left"})
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -458,40 +450,57 @@ class ReplicaSlot:
         )
         return failure
 
-    def _on_event(self, event: Record) -> None:
+    def _on_event(self, record: Record) -> None:
         """Update the slot's state from a merged event."""
-        name = event["event"]
-        if name == "fault_injected":
-            self._run.fired_faults.add(event["spec"])
-            self._injected_in = event["incarnation"]
-            if event["kind"] == "host" and self._hosts.allocation is not None:
-                self._hosts.host_of(event["rank"]).strike()
-        if name == "quorum_changed":
-            run_attempt = self._run.run_attempt
-            run_attempt.highest_quorum_id = max(run_attempt.highest_quorum_id, event["quorum_id"])
-        self._hosts.track_processes(event, self._incarnation_number)
-        if event.get("incarnation") != self._incarnation_number:
+        event = control_events.control_event(record)
+        if not isinstance(event, control_events.IncarnationEvent):
             return
-        if name in _HAS_OUTER_STEP:
-            self._run_attempt.outer_steps[self.slot] = event["outer_step"]
-            members = self._run_attempt.members
-            (members.add if name == "sync_committed" else members.discard)(self.slot)
-        if name == "checkpoint_saved" and event.get("resumable"):
-            self._run_attempt.saved_step = max(self._run_attempt.saved_step, event["outer_step"])
-        if name == "failure_detected":
-            self._failed_in = self._incarnation_number
-        if name in ("state_dropped", "failure_detected"):
-            self._run_attempt.holders.discard(self.slot)
-        elif name == "first_step":
-            self._run.standby_gate.on_start_ended(self.slot)
-            self._standbys.training.set()
-        elif name in _LIFECYCLE_OF_EVENT:
-            self.apply(_LIFECYCLE_OF_EVENT[name])
-            if name == "heal_started":
+        match event:
+            case control_events.FaultInjected():
+                self._run.fired_faults.add(event.spec)
+                self._injected_in = event.incarnation
+                if event.kind == "host" and event.rank is not None and self._hosts.allocation is not None:
+                    self._hosts.host_of(event.rank).strike()
+            case control_events.QuorumChanged():
+                run_attempt = self._run.run_attempt
+                run_attempt.highest_quorum_id = max(run_attempt.highest_quorum_id, event.quorum_id)
+        self._hosts.track_processes(event, self._incarnation_number)
+        if event.incarnation == self._incarnation_number:
+            self._on_current_event(event)
+
+    def _on_current_event(self, event: control_events.IncarnationEvent) -> None:
+        """Apply an event of the current incarnation."""
+        run_attempt = self._run_attempt
+        match event:
+            case control_events.SyncCommitted():
+                run_attempt.outer_steps[self.slot] = event.outer_step
+                run_attempt.members.add(self.slot)
+            case control_events.CaughtUp() | control_events.ReplicaLeft():
+                run_attempt.outer_steps[self.slot] = event.outer_step
+                run_attempt.members.discard(self.slot)
+            case control_events.CheckpointSaved(resumable=True):
+                run_attempt.saved_step = max(run_attempt.saved_step, event.outer_step)
+            case control_events.FailureDetected():
+                self._failed_in = self._incarnation_number
+                run_attempt.holders.discard(self.slot)
+            case control_events.StateDropped():
+                run_attempt.holders.discard(self.slot)
+            case control_events.FirstStep():
+                self._run.standby_gate.on_start_ended(self.slot)
+                self._standbys.training.set()
+            case control_events.HealStarted():
+                self.apply(Trigger.HEAL_STARTED)
                 self.is_healing = True
-            elif name == "heal_finished":
+            case control_events.HealFinished():
+                run_attempt.outer_steps[self.slot] = event.outer_step
+                run_attempt.members.discard(self.slot)
+                self.apply(Trigger.HEAL_FINISHED)
                 self.is_healing = False
-                self._run_attempt.holders.add(self.slot)
+                run_attempt.holders.add(self.slot)
+            case control_events.Joined():
+                self.apply(Trigger.JOINED)
+            case control_events.DrainStarted():
+                self.apply(Trigger.DRAIN)
 
     # -- after a failure ---------------------------------------------------------------------------------------------
 

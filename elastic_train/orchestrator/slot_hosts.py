@@ -7,16 +7,16 @@ import logging
 import os
 from functools import partial
 
-from elastic_train.events import Record
 from elastic_train.orchestrator import visible_devices
 from elastic_train.orchestrator.actor_group import EmitEvent, ReplicaActorGroup
 from elastic_train.orchestrator.actor_handle import ReplicaActorHandle, ReplicaActorLost
+from elastic_train.orchestrator.control_events import ControlEvent, ProcsStarted, StandbyStarted
 from elastic_train.orchestrator.events_and_metrics import SegmentMerger
 from elastic_train.orchestrator.monarch_env import local_environment
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.scheduler import Allocation, Host
 from elastic_train.replica.health.failure import ReplicaFailure
-from elastic_train.replica.health.process_watch import ProcessId, end_all, is_alive, logged_processes
+from elastic_train.replica.health.process_watch import ProcessId, end_all, is_alive
 from elastic_train.replica.incarnation import SegmentOffsets
 
 logger = logging.getLogger(__name__)
@@ -106,17 +106,18 @@ class SlotHosts:
         hosts = self.allocation.hosts
         return hosts[rank * len(hosts) // self._run.config.orchestrator.procs_per_replica]
 
-    def track_processes(self, event: Record, number: int) -> None:
+    def track_processes(self, event: ControlEvent, number: int) -> None:
         """Record the pids in an event, in case their ReplicaActor dies. ``number`` is the current incarnation."""
-        if event["event"] == "standby_started":
-            # A standby outlives the incarnation that started it.
-            known = [process for process in self._standby_processes if is_alive(process)]
-            self._standby_processes = [*known, *logged_processes(event)]
-        elif event["event"] == "procs_started" and event.get("incarnation") == number:
-            # Each host emits one.
-            known = self._processes if self._processes_incarnation == number else []
-            self._processes = [*known, *logged_processes(event)]
-            self._processes_incarnation = number
+        match event:
+            case StandbyStarted():
+                # A standby outlives the incarnation that started it.
+                known = [process for process in self._standby_processes if is_alive(process)]
+                self._standby_processes = [*known, *event.processes]
+            case ProcsStarted() if event.incarnation == number:
+                # Each host emits one.
+                known = self._processes if self._processes_incarnation == number else []
+                self._processes = [*known, *event.processes]
+                self._processes_incarnation = number
 
     def abandon_actor_group(self, lost: ReplicaActorLost, after: asyncio.Future[None] | None = None) -> ReplicaFailure:
         """Begin to stop the group of a lost actor ``after`` a wait, and return the loss as the replica's failure."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 
 from elastic_train.events import Record
+from elastic_train.orchestrator.control_events import RunRestored, control_event
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.run_state.commit_hashes import CommitHashes, LoggedCommit
 
@@ -28,11 +29,11 @@ class SplitCheck:
         self._split_step: int | None = None
         """The highest outer step of this run attempt at which living replicas differed."""
 
-    def on_event(self, event: Record) -> None:
+    def on_event(self, record: Record) -> None:
         """Apply the next event of the log."""
-        if event["event"] == "run_restored":
+        if isinstance(control_event(record), RunRestored):
             self._split_step = None
-        if (commit := self._hashes.apply(event)) is not None:
+        if (commit := self._hashes.apply(record)) is not None:
             self._suspects.append(commit)
             self._has_suspects.set()
 

@@ -186,6 +186,8 @@ class FakeActorGroup:
         self._endings.put_nowait(ending)
 
     def emit(self, name: str, incarnation: int = 0, **fields: Any) -> None:
+        if name == "sync_committed":
+            fields = {"participants": [0], "tokens": 8} | fields
         self.events.append({"t": 0.0, "event": name, "replica": 0, "incarnation": incarnation, **fields})
 
     async def start(self, incarnation: Incarnation) -> None:

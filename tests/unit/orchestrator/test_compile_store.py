@@ -20,6 +20,7 @@ from elastic_train.replica.compilation.archive import Archive
 from elastic_train.replica.compilation.folder import PIECE_BYTES, HostArchives
 from tests.support.scene import play
 
+COMMIT = {"outer_step": 1, "participants": [0, 1]}
 A, B = "rank_0.a", "rank_1.a"
 
 
@@ -69,7 +70,7 @@ class Run:
     def announce(self, slot: int, host: Host, serial: int, size: int = 10) -> None:
         (host.path.parent / "kernel").write_bytes(os.urandom(size))
         host.path.write_bytes(Archive.pack(host.path.name, serial, host.path.parent, ["kernel"]).content)
-        self.log.emit("compiled", replica=slot, archive=host.path.name, serial=serial)
+        self.log.emit("compiled", replica=slot, incarnation=0, archive=host.path.name, serial=serial)
 
     @property
     def stored(self) -> dict[str, int]:
@@ -126,8 +127,8 @@ def test_a_lost_host_and_a_damaged_archive_leave_the_last_one(tmp_path: Path) ->
         ({"cause": "hang"}, {}, False),
         ({"cause": "exception"}, {"first_step": {}}, True),
         ({"cause": "non_finite"}, {"first_step": {}}, False),
-        ({"cause": "non_finite"}, {"first_step": {}, "sync_committed": {"tokens": 0}}, False),
-        ({"cause": "non_finite"}, {"first_step": {}, "sync_committed": {"tokens": 8}}, True),
+        ({"cause": "non_finite"}, {"first_step": {}, "sync_committed": COMMIT | {"tokens": 0}}, False),
+        ({"cause": "non_finite"}, {"first_step": {}, "sync_committed": COMMIT | {"tokens": 8}}, True),
         ({"cause": "signal", "signal": "SIGTERM"}, {}, True),
         ({"cause": "signal", "signal": "SIGKILL"}, {}, True),
         ({"cause": "heal_failed"}, {}, True),
@@ -141,8 +142,8 @@ def test_an_archive_is_withheld_from_one_start_if_it_may_have_ended_a_rank(
         await run.compile(0, await run.start(0), 5)
         host = await run.start(1)
         for event, fields in events.items():
-            run.log.emit(event, replica=1, **fields)
-        run.log.emit("failure_detected", replica=1, **failure)
+            run.log.emit(event, replica=1, incarnation=0, **fields)
+        run.log.emit("failure_detected", replica=1, incarnation=0, **failure)
         await run.start(1, on=host)
         await run.store.flush()
 
@@ -163,8 +164,8 @@ def test_an_earlier_runs_archive_is_dropped_only_if_no_rank_has_trained_with_it(
         for slot in (0, 1):
             await run.start(slot)
         if is_proven:
-            run.log.emit("first_step", replica=0)
-        run.log.emit("failure_detected", replica=1, cause="device_error")
+            run.log.emit("first_step", replica=0, incarnation=0)
+        run.log.emit("failure_detected", replica=1, incarnation=0, cause="device_error")
         await run.store.flush()
 
         assert ((await run.start(2)).serial, run.stored) == ((4, {A: 4}) if is_proven else (0, {}))

@@ -345,7 +345,9 @@ def test_the_write_does_not_wait_for_a_replica_that_the_majority_has_left_out(
     hung.is_slow, leave = True, first.drain
 
     async def commit_and_leave(within_s: float) -> None:
-        scene.run.log.emit("sync_committed", replica=0, outer_step=4, inner_step=40, participants=participants)
+        scene.run.log.emit(
+            "sync_committed", replica=0, incarnation=0, outer_step=4, inner_step=40, participants=participants, tokens=8
+        )
         await leave(within_s)
 
     async def watchdog(seconds: float) -> None:

@@ -25,12 +25,13 @@ CONFIG = RunConfig(
 )
 DEATH = ReplicaFailure(cause="signal", rank=0, step=0, error="killed")
 NAMES = {"commit": "sync_committed", "died": "failure_detected", "healed": "heal_finished", "left": "replica_left"}
+OTHER_FIELDS = {"incarnation": 0, "participants": [0, 1, 2], "tokens": 8, "cause": "signal"}
 
 
 def apply_story(ledger: EvaluationLedger, story: str) -> EvaluationLedger:
     """Apply events that are written as ``replica name [outer step]``, with commas between them."""
     for replica, name, *step in map(str.split, story.split(",")):
-        event = {"event": NAMES.get(name, name), "replica": int(replica), "participants": [0, 1, 2]}
+        event = {"event": NAMES.get(name, name), "replica": int(replica)} | OTHER_FIELDS
         ledger.apply(event | {"outer_step": int(step[0])} if step else event)
     return ledger
 

@@ -364,7 +364,9 @@ def test_lighthouse_fault_kills_the_lighthouse(make_scene: MakeScene) -> None:
     async def scenario(scene: LighthouseScene) -> None:
         async with scene.supervise():
             for kind in ("kill", "lighthouse"):
-                scene.run.log.emit("fault_injected", kind=kind, point="step", spec=f"0.0@20:{kind}")
+                scene.run.log.emit(
+                    "fault_injected", replica=0, incarnation=0, kind=kind, point="step", spec=f"0.0@20:{kind}"
+                )
             await until(has_started(scene, 2))
             assert scene.processes[0].killed
             assert not scene.processes[1].killed

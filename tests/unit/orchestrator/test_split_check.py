@@ -89,7 +89,7 @@ def test_a_split_after_a_restore_is_a_new_one(tmp_path: Path) -> None:
         for commits in ("0:3a 1:3b", "1:2c 0:2d"):
             scene.commit(commits)
             await check.finish()
-            scene.run.log.emit("run_restored", outer_step=1)
+            scene.run.log.emit("run_restored", outer_step=1, inner_step=20, replicas=[0, 1])
         assert scene.splits == [(3, [0, 1], ["a", "b"]), (2, [1, 0], ["c", "d"])]
 
     play(scenario)
