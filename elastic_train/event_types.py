@@ -302,9 +302,15 @@ _SYNC = {
         remedy="One after a failure is normal. For many without a failure, see [`comm_error`](#causes).",
     ),
     "doubt_settled": EventType(
-        "it had voted for that outer step, did not see the vote pass, and learned the outcome from its peers",
+        "it had voted for that outer step, got no answer from the registry, and learned the outcome by asking again",
         {"outer_step": "", "outcome": "`commit` or `abort`", "duration_s": ""},
         console=("missed the result of a sync",),
+    ),
+    "link_broken": EventType(
+        "it sits out, as it has no link with replicas that train on; it rejoins by itself once the link is back",
+        {"peers": "their slots", "peer_hosts": "the host of each one's rank 0"},
+        console=("has no link with",),
+        remedy="Check the network between [these hosts](recovery.md#broken-links).",
     ),
     "fenced": EventType(
         "it is excluded from the average and takes a peer's state in place, and the events of a joiner follow; "

@@ -357,7 +357,7 @@ _NAMES_BY_CHECK: Mapping[Check, str] = {
     _list_of(_is_count): "pids",
     _is_bytes_by_slot: "donor_bytes",
     _is_slot: "replica",
-    _list_of(_is_slot): "participants donors rank_donors",
+    _list_of(_is_slot): "participants donors rank_donors peers",
     lambda value: _integer(1, REPLICA_LIMIT)(value) or _list_of(_is_slot)(value): "replicas",
     lambda value: isinstance(value, bool): "standby out_of_memory resumable cached",
     _is_text: "event name run_dir text address cause signal error path request kind status from to traceback stacks "
@@ -366,7 +366,7 @@ _NAMES_BY_CHECK: Mapping[Check, str] = {
     _list_of(_is_loss_point): "evaluations intervals",
     _list_of(_is_source): "sources",
     _number(0, 2**63): "epochs planned_epochs",
-    _list_of(_is_text): "hosts hashes rank_hashes",
+    _list_of(_is_text): "hosts peer_hosts hashes rank_hashes",
 }
 
 FIELD_CHECKS: Mapping[str, Check] = {name: check for check, names in _NAMES_BY_CHECK.items() for name in names.split()}

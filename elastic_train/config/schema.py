@@ -384,17 +384,16 @@ class RunConfig:
     def known_death_ms(self) -> int:
         """How long a quorum still waits for a replica whose processes were seen to end (``lighthouse/actor.py``)."""
         timeout_ms = self.lighthouse.heartbeat_timeout_ms
-        is_relayed = self.diloco.traits.uses_registry and not self.lighthouse.address
         scaled_ms = _KNOWN_DEATH_PER_REPLICA_MS * self.orchestrator.replicas
-        # A relay delays the verdict on a silent replica by this time too. From half of the timeout on it gains nothing.
-        if not is_relayed or scaled_ms > max(_KNOWN_DEATH_MS, timeout_ms // 2):
+        # From half of the timeout on, the shorter wait is not worth the further heartbeats.
+        if not self.relays_heartbeats or scaled_ms > max(_KNOWN_DEATH_MS, timeout_ms // 2):
             return timeout_ms
         return min(timeout_ms, max(_KNOWN_DEATH_MS, scaled_ms))
 
     @property
     def relays_heartbeats(self) -> bool:
-        """Whether replicas send heartbeats to the registry, which passes them on to the Lighthouse."""
-        return self.diloco.grace_s is not None or self.known_death_ms < self.lighthouse.heartbeat_timeout_ms
+        """Whether the registry sends the Lighthouse's heartbeats in the names of the replicas."""
+        return self.diloco.traits.uses_registry and not self.lighthouse.address
 
     @property
     def finish_s(self) -> float:

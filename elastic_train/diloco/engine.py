@@ -66,7 +66,7 @@ class SyncKind(Enum):
     HEALED = "healed"
     """This replica replaced its invalid state with a peer's or its last commit, and lost its local updates."""
     POSTPONED = "postponed"
-    """With a grace window: no participant had trained, so there was nothing to average. The interval begins again."""
+    """No participant had trained, so there was nothing to average. The interval begins again."""
     DEALT = "dealt"
     """With averaged gradients: a new quorum has dealt the micro-batches. This replica trains its share next."""
     FAILED = "failed"
@@ -144,7 +144,7 @@ class OuterSync(ABC):
 
     @property
     def is_deserted(self) -> bool:
-        """Whether a drain has no sync to wait for, as when no member of the last commit trains on. Ranks may differ."""
+        """Whether a drain has no sync to wait for, as when the others have made theirs. Ranks may differ."""
         return False
 
     @property
@@ -344,7 +344,10 @@ class SyncListener(Protocol):
         """Report that an attempt at ``outer_step`` failed and is retried."""
 
     def on_doubt_resolved(self, outer_step: int, outcome: str, duration_s: float) -> None:
-        """Report how the peers resolved an attempt that was in doubt."""
+        """Report how an attempt has ended on which the replica had to ask the registry again."""
+
+    def on_link_broken(self, hosts: Mapping[int, str]) -> None:
+        """Report that this replica sits out, as it has no link with the slots that are the keys of ``hosts``."""
 
     def on_fenced(self, cause: str, outer_step: int, excess: Excess | None = None) -> None:
         """Report that this replica is excluded from the average, and heals."""
@@ -378,7 +381,7 @@ class SyncListener(Protocol):
     ) -> None:
         """Report a finished heal. Every rank must call this.
 
-        ``donors`` has the bytes that each slot sent to this rank; 0 for a slot that confirmed a state in memory.
+        ``donors`` has the bytes that each slot sent to this rank; 0 for one whose state was found in memory.
         ``primary`` sent the sections that differ between donors. ``rank_hash`` is the hash of the loaded state.
         """
 

@@ -154,11 +154,9 @@ class Interval:
         """Shorten this interval by ``steps`` inner steps, to no fewer than ``at_least``."""
         self.quota = max(self.quota - steps, min(self.quota, at_least))
 
-    def begin(self, outer_step: int, quota: int | None = None) -> None:
-        """Begin the interval after ``outer_step``, of ``quota`` inner steps or of its nominal length."""
-        nominal = self.schedule.quota(outer_step)
-        self.outer_step = outer_step
-        self.quota = nominal if quota is None or nominal == 0 else quota
+    def begin(self, outer_step: int) -> None:
+        """Begin the interval after ``outer_step``, of its nominal length."""
+        self.outer_step, self.quota = outer_step, self.schedule.quota(outer_step)
         self.done, self.is_shortened = 0, False
         self._seconds, self._timed = 0.0, 0
         self._losses.clear()

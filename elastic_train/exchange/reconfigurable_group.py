@@ -116,10 +116,10 @@ class Group:
             torch.cuda.current_stream(operation.tensor.device).synchronize()
         return self._session.start(operation, metadata)
 
-    def abort(self) -> None:
+    def abort(self, reason: str = "the group was aborted") -> None:
         """Abort the running operation, here and on all other members. Any thread may call it."""
         if self._session is not None:
-            self._session.fail("the group was aborted")
+            self._session.fail(reason)
 
     @property
     def is_worn(self) -> bool:

@@ -1,4 +1,4 @@
-"""The actor that runs torchft's Lighthouse, its gate, the registry, and the heartbeat relay.
+"""The actor that runs torchft's Lighthouse, its gate, and the registry.
 
 Both services are restarted together, at the same addresses (``orchestrator/lighthouse_supervisor.py``). Replicas wait
 at their sync meanwhile, and retry their requests.
@@ -8,36 +8,36 @@ from __future__ import annotations
 
 import asyncio
 import importlib.util
-import logging
 import os
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import dataclass
-from datetime import timedelta
 from importlib.machinery import EXTENSION_SUFFIXES, ExtensionFileLoader
 from pathlib import Path
 from types import ModuleType
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import psutil
 from monarch.actor import Actor, concurrent_endpoint
 
-from elastic_train import runtime
 from elastic_train.config import RunConfig
 from elastic_train.lighthouse.gate import Gate, gate_tls
 from elastic_train.lighthouse.grace_window import GraceWindow
-from elastic_train.lighthouse.liveness import HEARTBEATS_PER_TIMEOUT
-from elastic_train.lighthouse.members import Membership
-from elastic_train.lighthouse.registry import RegistryServer
+from elastic_train.lighthouse.liveness import CALL_TIMEOUT, Heartbeats
+from elastic_train.lighthouse.members import Member, RegistryStart, ReplicaIds
+from elastic_train.lighthouse.registry import Registry, RegistryServer
 from elastic_train.net.forwarding import LOOPBACK
 from elastic_train.net.tls import Tls
 from elastic_train.process_setup import raise_open_file_limit, redirect_output
 
-logger = logging.getLogger(__name__)
-
 _NATIVE_MODULE = "torchft._torchft"
 
-_CALL_TIMEOUT = timedelta(seconds=5)
+_HEARTBEATS_PER_TIMEOUT = 5
+_NEVER_MS = 30 * 24 * 3600 * 1000
+
+GateRequest = str | Member
+"""What the gate passes on to the controller: the address of a client that it has refused, or a replica to kill."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -78,11 +78,11 @@ class LighthouseActor(Actor):
         Args:
             token: required in each request to the registry.
             tls: how the registry is reached; None: in plain text.
-            page_token: required to end a replica from the Lighthouse's page, if there is a gate.
+            page_token: required to end a replica from the Lighthouse's page, if the gate has TLS.
         """
         redirect_output(log)
         self._services = LighthouseServices(config, token, tls, page_token)
-        self._strangers: asyncio.Queue[str] = asyncio.Queue()
+        self._requests: asyncio.Queue[GateRequest] = asyncio.Queue()
 
     @concurrent_endpoint
     async def process(self) -> ServerProcess:
@@ -90,11 +90,8 @@ class LighthouseActor(Actor):
         return _this_process()
 
     @concurrent_endpoint
-    async def start(self, ports: Ports, membership: Membership) -> Listening:
+    async def start(self, ports: Ports, start: RegistryStart) -> Listening:
         """Start the servers and return their addresses.
-
-        Args:
-            membership: the registry's initial membership.
 
         Raises:
             OSError: the host is not one of this machine's.
@@ -102,7 +99,7 @@ class LighthouseActor(Actor):
         """
         loop = asyncio.get_running_loop()
         return self._services.start(
-            ports, membership, lambda address: loop.call_soon_threadsafe(self._strangers.put_nowait, address)
+            ports, start, lambda request: loop.call_soon_threadsafe(self._requests.put_nowait, request)
         )
 
     @concurrent_endpoint
@@ -111,9 +108,9 @@ class LighthouseActor(Actor):
         await asyncio.Event().wait()
 
     @concurrent_endpoint
-    async def wait_for_stranger(self) -> str:
-        """Wait until the gate refuses a client at a new address, and return that address."""
-        return await self._strangers.get()
+    async def wait_for_request(self) -> GateRequest:
+        """Wait until the gate has something for the controller."""
+        return await self._requests.get()
 
     @concurrent_endpoint
     async def shut_down(self) -> None:
@@ -122,70 +119,77 @@ class LighthouseActor(Actor):
 
 
 class LighthouseServices:
-    """What ``LighthouseActor`` runs, with the same arguments and errors."""
+    """What ``LighthouseActor`` runs, with the same arguments and errors.
+
+    The Lighthouse has one timeout for missing heartbeats. A long one would make the survivors wait for a replica that
+    was seen to die, and a short one would drop a living replica at each pause. So the elastic engine's replicas send
+    none. The Lighthouse gets a short timeout, and heartbeats from here for the replicas that the registry awaits.
+    """
 
     def __init__(self, config: RunConfig, token: str, tls: Tls | None, page_token: str = "") -> None:
         # Each replica takes up to four descriptors.
         raise_open_file_limit()
-        self._config = config.lighthouse
-        self._timeout_ms = config.known_death_ms
-        self._grace_s = config.diloco.grace_s
+        self._config = config
         self._token = token
+        self._ids = ReplicaIds(token)
         self._tls = tls
-        self._gate_tls = gate_tls(config.lighthouse)
         self._page_token = page_token
-        self._relay: HeartbeatRelay | None = None
-        self._gate: Gate | None = None
-        self._server: Any = None
-        self._registry: RegistryServer | None = None
+        self._servers = ExitStack()
 
-    def start(self, ports: Ports, membership: Membership, on_stranger: Callable[[str], object]) -> Listening:
-        """Start the servers. ``on_stranger`` is the gate's."""
-        config = self._config
-        self._registry = RegistryServer(config.host, ports.registry, self._token, tls=self._tls, membership=membership)
-        if self._gate_tls is None:
-            lighthouse = direct = config.address or _url(
-                config.host, self._start_lighthouse(config.host, ports.lighthouse)
-            )
-        else:
-            loopback_port = self._start_lighthouse(LOOPBACK, 0)
-            self._gate = Gate(
-                config.host,
-                ports.lighthouse,
-                lighthouse_port=loopback_port,
-                tls=self._gate_tls,
-                token=self._page_token,
-                on_stranger=on_stranger,
-            )
-            lighthouse, direct = _url(config.host, self._gate.port), _url(LOOPBACK, loopback_port)
-        if self._grace_s is not None:
-            self._relay = HeartbeatRelay.with_grace(direct, self._registry, self._timeout_ms, self._grace_s)
-        elif self._timeout_ms < config.heartbeat_timeout_ms:
-            self._relay = HeartbeatRelay(direct, self._registry.alive, self._timeout_ms)
-        return Listening(lighthouse=lighthouse, registry=self._registry.url, process=_this_process())
+    def start(self, ports: Ports, start: RegistryStart, on_request: Callable[[GateRequest], object]) -> Listening:
+        """Start the servers. ``on_request`` is called in the gate's thread."""
+        settings, grace_s = self._config.lighthouse, self._config.diloco.grace_s
+        registry = Registry(start=start, window=GraceWindow(grace_s, settings.min_replicas) if grace_s else None)
+        server = RegistryServer(settings.host, ports.registry, self._token, tls=self._tls, registry=registry)
+        self._servers.callback(server.close)
+        address = settings.address or _url(settings.host, self._start_lighthouse(ports, registry, on_request))
+        return Listening(lighthouse=address, registry=server.url, process=_this_process())
 
     def close(self) -> None:
         """Stop listening."""
-        if self._gate is not None:
-            self._gate.close()
-        if self._relay is not None:
-            self._relay.close()
-        if self._registry is not None:
-            self._registry.close()
-        if self._server is not None:
-            self._server.shutdown()
+        self._servers.close()
 
-    def _start_lighthouse(self, host: str, port: int) -> int:
-        """Start torchft's server, and return its port."""
-        config = self._config
-        self._server = load_native().LighthouseServer(
-            bind=f"{host}:{port}",
-            min_replicas=config.min_replicas,
-            join_timeout_ms=config.join_timeout_ms,
-            quorum_tick_ms=config.quorum_tick_ms,
-            heartbeat_timeout_ms=self._timeout_ms,
+    def _start_lighthouse(self, ports: Ports, registry: Registry, on_request: Callable[[GateRequest], object]) -> int:
+        """Start torchft's server behind its gate, and return the gate's port."""
+        config, settings, native = self._config, self._config.lighthouse, load_native()
+        lighthouse = native.LighthouseServer(
+            bind=f"{LOOPBACK}:0",
+            min_replicas=settings.min_replicas,
+            join_timeout_ms=_NEVER_MS if config.relays_heartbeats else settings.join_timeout_ms,
+            quorum_tick_ms=settings.quorum_tick_ms,
+            heartbeat_timeout_ms=config.known_death_ms,
         )
-        return int(self._server.address().rpartition(":")[2])
+        self._servers.callback(lighthouse.shutdown)
+        port = int(lighthouse.address().rpartition(":")[2])
+        if config.relays_heartbeats:
+            # Before the gate opens: after a restart, the first replica to ask would get a quorum of its own.
+            # The Lighthouse's timeout is the last part of a grace window.
+            timeout_s = config.known_death_ms / 1000
+            heartbeats = Heartbeats(
+                native.LighthouseClient(_url(LOOPBACK, port), connect_timeout=CALL_TIMEOUT),
+                lambda: map(self._ids.of, registry.awaited(ahead_s=timeout_s)),
+                timeout_s / _HEARTBEATS_PER_TIMEOUT,
+            )
+            self._servers.callback(heartbeats.close)
+
+        def kill(replica_id: str) -> bool:
+            member = self._ids.member(replica_id)
+            if member is None or member.slot not in registry.membership.peers or registry.membership.is_dead(*member):
+                return False
+            on_request(member)
+            return True
+
+        gate = Gate(
+            settings.host,
+            ports.lighthouse,
+            lighthouse_port=port,
+            tls=gate_tls(settings),
+            token=self._page_token,
+            on_stranger=on_request,
+            kill=kill,
+        )
+        self._servers.callback(gate.close)
+        return gate.port
 
 
 def _this_process() -> ServerProcess:
@@ -194,49 +198,6 @@ def _this_process() -> ServerProcess:
 
 def _url(host: str, port: int) -> str:
     return f"http://{host}:{port}"
-
-
-class HeartbeatRelay:
-    """A thread that sends the Lighthouse heartbeats for each replica that the registry counts as alive.
-
-    The Lighthouse detects a death only by missing heartbeats, so it runs with a short timeout. It then drops a replica
-    as soon as its end is known, and otherwise after ``heartbeat_timeout_ms``. That short timeout grows with the
-    replicas (``RunConfig.known_death_ms``), so the relay's work does not.
-    """
-
-    def __init__(self, lighthouse: str, alive: Callable[[], Iterable[str]], timeout_ms: int) -> None:
-        """
-        Args:
-            lighthouse: its address, ``http://host:port``.
-            alive: returns torchft's ids of the replicas that count as alive now.
-            timeout_ms: the Lighthouse's.
-        """
-        self._client = load_native().LighthouseClient(lighthouse, connect_timeout=_CALL_TIMEOUT)
-        self._alive = alive
-        self._period_s = timeout_ms / 1000 / HEARTBEATS_PER_TIMEOUT
-        self._closed = runtime.Event()
-        self._thread = runtime.Thread(target=self._send, name="heartbeat relay", daemon=True)
-        self._thread.start()
-
-    @classmethod
-    def with_grace(cls, lighthouse: str, registry: RegistryServer, timeout_ms: int, grace_s: float) -> HeartbeatRelay:
-        """Return a relay that has the Lighthouse drop late replicas too. Their Managers must send no heartbeats."""
-        # The Lighthouse's own timeout is the end of the window.
-        window = GraceWindow(grace_s - timeout_ms / 1000)
-        return cls(lighthouse, lambda: registry.alive(window), timeout_ms)
-
-    def close(self) -> None:
-        """Stop sending."""
-        self._closed.set()
-        self._thread.join()
-
-    def _send(self) -> None:
-        while not self._closed.wait(self._period_s):
-            try:
-                for replica_id in self._alive():
-                    self._client.heartbeat(replica_id, _CALL_TIMEOUT)
-            except (RuntimeError, TimeoutError) as error:
-                logger.warning("a heartbeat did not reach the Lighthouse: %s", error)
 
 
 def load_native() -> ModuleType:

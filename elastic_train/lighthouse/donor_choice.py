@@ -13,7 +13,7 @@ from typing import Annotated
 
 from pydantic import Field
 
-from elastic_train.lighthouse.members import Count, Member, Slot, Text
+from elastic_train.lighthouse.members import CommitId, Count, Member, Slot, Text
 
 LEASE_S = 60.0
 """Seconds until an unreleased lease expires. A longer transfer still counts, through the load that its donors report.
@@ -24,9 +24,13 @@ LEASE_S = 60.0
 class HeldState:
     """A state that a replica serves."""
 
-    outer_step: int
+    commit: CommitId
     state_hash: int
     """Over all its ranks, signed 64 bit."""
+
+    @property
+    def outer_step(self) -> int:
+        return self.commit.outer_step
 
 
 @dataclass(frozen=True, kw_only=True)

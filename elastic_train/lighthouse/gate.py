@@ -3,10 +3,11 @@
 torchft's Lighthouse admits every client to the quorum, and lets it end replicas. The gate admits only the run's hosts.
 
 Any client may view the page, but ending a replica there needs the page's token. Of a request to the page, only a
-checked path reaches the Lighthouse, so no client can upgrade to gRPC.
+checked path reaches the Lighthouse, so no client can upgrade to gRPC. The Lighthouse would end a replica through
+torchft's Manager, which the elastic engine does not have. So the gate passes that request on to the controller.
 
-There is no gate on one machine, without TLS, or with an external Lighthouse. A stranger can then enter a quorum, which
-fails the elastic engine's attempt (``diloco/common/quorum.py``).
+Without TLS, as on one machine, the gate admits every client, and so does an external Lighthouse. A stranger can then
+enter a quorum, which fails the elastic engine's attempt (``diloco/common/quorum.py``).
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from email.message import Message
 from http import HTTPStatus
 from http.client import HTTPException, parse_headers
 from typing import Any
-from urllib.parse import parse_qs
+from urllib.parse import parse_qs, unquote
 
 from elastic_train.config import LighthouseConfig
 from elastic_train.net.forwarding import LOOPBACK, LoopListener, Streams, closed_after, copy, open_streams, pipe
@@ -44,12 +45,12 @@ _TLS_HANDSHAKE = b"\x16"
 _HTTP_2 = b"PRI * HTTP/2"
 
 _REQUEST = re.compile(rb"([A-Z]+) (/[!-~]*) HTTP/1\.[01]")
-_KILL = re.compile(r"/replica/[A-Za-z0-9_:.%-]{1,256}/kill")
+_KILL = re.compile(r"/replica/([A-Za-z0-9_:.%-]{1,256})/kill")
 _NEEDS_TOKEN = "this needs the page's token: open the url in lighthouse.json of the run folder"
 
 
 def gate_tls(config: LighthouseConfig) -> Tls | None:
-    """Return this host's identity for gate and tunnel; None if the Lighthouse has no gate."""
+    """Return this host's identity for gate and tunnel; None if the Lighthouse admits every client."""
     return None if config.address else host_tls()
 
 
@@ -57,21 +58,31 @@ class Gate:
     """Forwards the run's own connections and the page's requests to the Lighthouse, and refuses all others."""
 
     def __init__(
-        self, host: str, port: int, *, lighthouse_port: int, tls: Tls, token: str, on_stranger: Callable[[str], object]
+        self,
+        host: str,
+        port: int,
+        *,
+        lighthouse_port: int,
+        tls: Tls | None,
+        token: str,
+        on_stranger: Callable[[str], object],
+        kill: Callable[[str], bool],
     ) -> None:
         """
         Args:
             port: 0: any that is free.
             lighthouse_port: on loopback.
-            token: the page's.
+            tls: None: admit every client, also without the page's ``token``.
             on_stranger: called in the gate's thread with the address of a refused client, once for each address.
+            kill: called there with the id of a replica to end. If it returns False, the Lighthouse gets the request.
 
         Raises:
             OSError: the host is not this machine, or the port is taken.
         """
         self._lighthouse_port = lighthouse_port
-        self._context = tls.server_context()
-        self._token = token
+        self._context = None if tls is None else tls.server_context()
+        self._token = None if tls is None else token
+        self._kill = kill
         self._on_stranger = on_stranger
         self._strangers: set[str] = set()
         self._unauthenticated: dict[asyncio.Task[Any], str] = {}
@@ -85,7 +96,8 @@ class Gate:
 
     async def _serve(self, connection: socket.socket, peer: str) -> None:
         async with self._limit_unauthenticated(peer):
-            if await _peek_first_byte(connection) != _TLS_HANDSHAKE:
+            opening = _HTTP_2[:2] if self._context is None else _TLS_HANDSHAKE
+            if await _peek(connection, len(opening)) != opening:
                 await self._serve_page(connection, peer)
                 return
             try:
@@ -112,6 +124,9 @@ class Gate:
             routed = route(head, self._token, port)
             if not isinstance(routed, PageRequest):
                 writer.write(routed)
+                return
+            if (named := _KILL.fullmatch(routed.path)) is not None and self._kill(unquote(named[1])):
+                writer.write(_response(HTTPStatus.OK, "the replica is being ended"))
                 return
             # If the Lighthouse does not respond, neither does the gate: the liveness probe relies on that.
             with closed_after(await self._connect()) as (response, request):
@@ -144,15 +159,15 @@ class Gate:
             self._on_stranger(peer)
 
 
-async def _peek_first_byte(connection: socket.socket) -> bytes:
-    """Return the first byte without consuming it; empty if the client has closed."""
+async def _peek(connection: socket.socket, size: int) -> bytes:
+    """Return up to ``size`` bytes without consuming them; none if the client has closed."""
     loop, readable = asyncio.get_running_loop(), asyncio.Event()
     loop.add_reader(connection, readable.set)
     try:
         await readable.wait()
     finally:
         loop.remove_reader(connection)
-    return connection.recv(1, socket.MSG_PEEK)
+    return connection.recv(size, socket.MSG_PEEK)
 
 
 @dataclass(frozen=True)
@@ -167,11 +182,12 @@ class PageRequest:
         return f"{self.method} {self.path} HTTP/1.1\r\n{head}\r\n\r\n".encode()
 
 
-def route(head: bytes, token: str, port: int) -> PageRequest | bytes:
+def route(head: bytes, token: str | None, port: int) -> PageRequest | bytes:
     """Return the request to send to the Lighthouse, or the gate's own response.
 
     Args:
         head: of an HTTP/1 request, with its empty line.
+        token: None: no request needs one.
         port: of the gate. It is in the cookie's name, because browsers share cookies among a host's ports.
     """
     line, _, rest = head.partition(b"\r\n")
@@ -183,7 +199,7 @@ def route(head: bytes, token: str, port: int) -> PageRequest | bytes:
         return _response(HTTPStatus.BAD_REQUEST, "this is no HTTP/1 request")
     method, (path, _, query) = request[1].decode(), request[2].decode().partition("?")
     cookie = f"lighthouse_{port}"
-    if method == "GET" and path == "/" and (presented := parse_qs(query).get("token")):
+    if token is not None and method == "GET" and path == "/" and (presented := parse_qs(query).get("token")):
         if not _secrets_match(presented[0], token):
             return _response(HTTPStatus.FORBIDDEN, _NEEDS_TOKEN)
         # The redirect takes the token out of the address bar.
@@ -192,7 +208,7 @@ def route(head: bytes, token: str, port: int) -> PageRequest | bytes:
     if method == "GET" and path in ("/", "/status"):
         return PageRequest(method, path)
     if method == "POST" and _KILL.fullmatch(path):
-        allowed = _has_token(headers, token, cookie)
+        allowed = token is None or _has_token(headers, token, cookie)
         return PageRequest(method, path) if allowed else _response(HTTPStatus.FORBIDDEN, _NEEDS_TOKEN)
     return _response(HTTPStatus.NOT_FOUND, "the Lighthouse has no such page")
 

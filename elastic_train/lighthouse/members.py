@@ -1,11 +1,13 @@
-"""The registry's data and messages: the membership of the run, its replicas' reports, and the donor list of a joiner.
+"""The registry's data and messages: the membership of the run, its replicas' reports and votes, and the answers.
 
 The annotations state what a valid value is. ``parse`` checks each message against them, on whichever side it arrives.
 """
 
 from __future__ import annotations
 
+import hashlib
 import logging
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
@@ -42,6 +44,111 @@ class Member(NamedTuple):
 
     slot: Slot
     incarnation: Count
+
+
+def replica_name(slot: int) -> str:
+    """Return the part of a replica's id at the Lighthouse before its colon."""
+    return f"replica_{slot}"
+
+
+class ReplicaIds:
+    """The ids of a run's replicas at the Lighthouse, which other runs may share: one for each incarnation."""
+
+    def __init__(self, token: str) -> None:
+        self._run = hashlib.blake2b(token.encode(), digest_size=8).hexdigest()
+        self._pattern = re.compile(rf"replica_([0-9]{{1,9}}):{self._run}\.([0-9]{{1,18}})")
+
+    def of(self, member: Member) -> str:
+        return f"{replica_name(member.slot)}:{self._run}.{member.incarnation}"
+
+    def member(self, replica_id: str) -> Member | None:
+        """Invert ``of``. Return None for an id that is not of this run."""
+        parts = self._pattern.fullmatch(replica_id)
+        return None if parts is None else Member(int(parts[1]), int(parts[2]))
+
+
+class CommitId(NamedTuple):
+    """Names a commit, and the attempt at it."""
+
+    outer_step: Count
+    quorum: Count = 0
+    """The key of the quorum that made it; 0: the replicas start from this state."""
+
+
+class Epoch(NamedTuple):
+    """Rises whenever the registry rebuilds its commit log from the replicas."""
+
+    restarts: Count = 0
+    """Of the registry."""
+    number: Count = 0
+    """From 1 on; 0: none is known."""
+
+
+class Holding(NamedTuple):
+    """The commit that a replica holds, or asks to take."""
+
+    member: Member
+    epoch: Epoch
+    commit: CommitId | None
+
+
+class Vote(NamedTuple):
+    """A member's vote on an attempt, and its question whether that has committed."""
+
+    member: Member
+    epoch: Epoch
+    commit: CommitId
+    parent: CommitId
+    participants: Annotated[Count, Field(ge=1)]
+    """How many must vote for it. They become the commit's members."""
+    state_hash: StateHash | None
+    """Of its candidate; None: it has none."""
+    gives_up: StrictBool
+    """Whether the attempt must end now, unless it has committed."""
+
+
+class Outcome(IntEnum):
+    """What has become of an attempt, or of a commit that a replica asks for."""
+
+    UNDECIDED = 0
+    """The replica must ask again."""
+    COMMITTED = 1
+    ABORTED = 2
+    """A member has given it up."""
+    MISMATCH = 3
+    """The participants have computed different candidates."""
+    STALE = 4
+    """The log does not have it, and has gone on from its parent."""
+
+
+class Verdict(NamedTuple):
+    """The commit log's answer."""
+
+    outcome: Outcome
+    state_hash: StateHash = 0
+    """After a mismatch, that of most participants."""
+
+
+class WaitReport(NamedTuple):
+    """A rank's report that it waits for its peers (``grace_window``)."""
+
+    member: Member
+    rank: Count
+    waited_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] | None
+
+
+class LinkReport(NamedTuple):
+    """The slots whose same rank a rank cannot reach (``broken_links``)."""
+
+    member: Member
+    rank: Count
+    unreached: tuple[Slot, ...]
+
+
+class Slots(NamedTuple):
+    """The registry's answer, where that is some replicas."""
+
+    slots: tuple[Slot, ...]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -99,14 +206,15 @@ class Membership:
         return dict(_adapter(Membership).dump_python(self))
 
 
-class HeartbeatReport(NamedTuple):
-    """A replica's report that it is alive."""
+@dataclass(frozen=True, kw_only=True)
+class RegistryStart:
+    """What the controller gives to a registry that starts."""
 
-    slot: Slot
-    incarnation: Count
-    id: Text
-    """torchft's."""
-    valid_ms: Count
+    restarts: int = 0
+    membership: Membership = field(default_factory=Membership)
+    """The controller's copy, which may lack the newest registrations."""
+    replicas: tuple[Member, ...] = ()
+    """Each slot's last incarnation that it has told to train. No other can have a commit."""
 
 
 class StateReport(NamedTuple):
@@ -114,7 +222,7 @@ class StateReport(NamedTuple):
 
     slot: Slot
     incarnation: Count
-    outer_step: Count
+    commit: CommitId
     state_hash: StateHash
     host: Text
     load: Count
@@ -136,8 +244,10 @@ class ReplicaProgress(NamedTuple):
     """Whether it has requested a quorum since its last commit."""
     left: StrictBool
     """Whether it commits nothing more."""
-    voters: Count = 0
-    """With DiLoCo, the number of the last commit's members, if it counts as one; else 0."""
+    is_member: StrictBool = False
+    """Whether it comes to the syncs, so that its peers should wait for it while it holds the head."""
+    quorum: Count = 0
+    """With ``outer_step``, the ``CommitId`` of its state."""
 
 
 class JoinStage(IntEnum):
@@ -185,10 +295,12 @@ class Changes:
     membership: Membership = field(default_factory=Membership)
     progress: Mapping[_SlotKey, ReplicaProgress] = field(default_factory=dict)
     readiness: Mapping[_SlotKey, Readiness] = field(default_factory=dict)
+    epoch: Epoch = Epoch()  # noqa: RUF009
 
     def to_json(self) -> dict[str, Any]:
         readiness = {slot: report.to_json() for slot, report in self.readiness.items()}
-        return {"membership": self.membership.to_json(), "progress": self.progress, "readiness": readiness}
+        membership = self.membership.to_json()
+        return {"membership": membership, "progress": self.progress, "readiness": readiness, "epoch": self.epoch}
 
 
 @dataclass(frozen=True, kw_only=True)

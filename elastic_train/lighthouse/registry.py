@@ -1,4 +1,4 @@
-"""The registry: the incarnation in each slot, its ranks' addresses, ended incarnations, and available donors.
+"""The registry: the incarnation in each slot, its addresses, its end, the commits, and the available donors.
 
 The Lighthouse sees only heartbeats. They give no addresses, no states, and no proof that a process is gone. Ranks
 report addresses and states here; the process that observes an end reports it. Nothing is stored on disk: a restarted
@@ -7,26 +7,35 @@ registry gets the controller's copy, and clients resend the rest.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from http import HTTPStatus
-from typing import Any, NamedTuple
+from typing import Any
 
 from elastic_train import runtime
 from elastic_train.clock import Clock, SystemClock
+from elastic_train.lighthouse.broken_links import largest_group
+from elastic_train.lighthouse.commit_log import CommitLog
 from elastic_train.lighthouse.donor_choice import DonorRequest, HeldState, Holder, Leases, choose_donors
 from elastic_train.lighthouse.grace_window import GraceWindow
 from elastic_train.lighthouse.members import (
     Changes,
     DonorList,
-    HeartbeatReport,
+    Holding,
+    LinkReport,
     ListedDonor,
     Member,
     Membership,
     PeerEntry,
     Readiness,
+    RegistryStart,
     ReplicaProgress,
     Retirement,
+    Slots,
     StateReport,
+    Verdict,
+    Vote,
+    WaitReport,
     parse,
 )
 from elastic_train.lighthouse.registry_link_server import LinkListener
@@ -39,31 +48,31 @@ _STATES_SERVED = 2
 
 
 class IncarnationEnded(ValueError):
-    """A dead incarnation tried to register, to offer a state or to request one."""
-
-
-class _LastHeartbeat(NamedTuple):
-    incarnation: int
-    replica_id: str
-    """torchft's id."""
-    valid_until: float
+    """A dead incarnation tried to register, to vote, to offer a state or to request one."""
 
 
 class Registry:
     """The registry's state; thread-safe."""
 
-    def __init__(self, clock: Clock | None = None, membership: Membership | None = None) -> None:
+    def __init__(
+        self, clock: Clock | None = None, start: RegistryStart | None = None, window: GraceWindow | None = None
+    ) -> None:
         """
         Args:
-            clock: times leases and heartbeats.
-            membership: the initial membership; None: empty.
+            clock: times leases and the ``window``.
+            start: None: that of a new run.
+            window: None: the replicas wait for every living one.
         """
+        start = start or RegistryStart()
         self._clock = clock or SystemClock()
-        self.state = VersionedState(membership)
+        self.state = VersionedState(start.membership)
+        self._log = CommitLog(start.restarts, start.replicas, lambda epoch: self.state.apply(Changes(epoch=epoch)))
+        self._log.remove_dead(self.membership.is_dead)
+        self._window = window
+        self._unreached: dict[tuple[Member, int], tuple[int, ...]] = {}
+        """By replica and rank."""
         self._holders: dict[int, Holder] = {}
         self._leases = Leases()
-        self._heartbeats: dict[int, _LastHeartbeat] = {}
-        """By slot."""
         self._lock = runtime.Lock()
 
     @property
@@ -90,23 +99,59 @@ class Registry:
         with self._lock:
             self._add(Membership(suspects={slot: incarnation}))
 
-    def record_heartbeat(self, slot: int, incarnation: int, replica_id: str, valid_ms: int) -> None:
-        """Count a replica as alive for ``valid_ms`` from now, unless its end is reported."""
+    def vote(self, vote: Vote) -> runtime.Future[Verdict]:
+        """As ``CommitLog.vote``. Like the next two, it raises IncarnationEnded."""
         with self._lock:
-            if not self.membership.is_dead(slot, incarnation):
-                valid_until = self._clock.monotonic() + valid_ms / 1000
-                self._heartbeats[slot] = _LastHeartbeat(incarnation, replica_id, valid_until)
+            self._check_not_ended(*vote.member)
+            if not vote.gives_up:
+                self._record_arrival(vote.member.slot)
+            return self._log.vote(vote)
 
-    def alive(self, window: GraceWindow | None = None) -> list[str]:
-        """Return torchft's ids of the replicas that count as alive; with a ``window``, of those that it awaits."""
+    def confirm(self, holding: Holding) -> runtime.Future[Verdict]:
+        """As ``CommitLog.confirm``."""
         with self._lock:
-            now = self._clock.monotonic()
-            living = {
-                slot: heartbeat.replica_id
-                for slot, heartbeat in self._heartbeats.items()
-                if now < heartbeat.valid_until and not self.membership.is_dead(slot, heartbeat.incarnation)
-            }
-        return [living[slot] for slot in (window.awaited(living, self.state.progress, now) if window else living)]
+            self._check_not_ended(*holding.member)
+            return self._log.confirm(holding)
+
+    def record_holding(self, holding: Holding) -> None:
+        """As ``CommitLog.report``."""
+        with self._lock:
+            self._check_not_ended(*holding.member)
+            # It may have waited for as long as its peers, while the registry was down.
+            self._record_arrival(holding.member.slot)
+            self._log.report(holding)
+
+    def record_wait(self, report: WaitReport) -> set[int]:
+        """Record that a rank waits for its peers. Return the slots that are late, once its own window is over."""
+        if self._window is None:
+            return set()
+        with self._lock:
+            self._window.record(report.member.slot, report.rank, report.waited_s, self._clock.monotonic())
+            return self._late(self._awaited()) if (report.waited_s or 0.0) >= self._window.seconds else set()
+
+    def awaited(self, ahead_s: float = 0.0) -> list[Member]:
+        """Return the replicas for which a quorum must wait, without those that will be late in ``ahead_s``."""
+        with self._lock:
+            late = self._late(awaited := self._awaited(), ahead_s)
+            return [member for member in awaited if member.slot not in late]
+
+    def record_links(self, report: LinkReport) -> None:
+        """Record which peers a rank cannot reach."""
+        with self._lock:
+            is_dead = self.membership.is_dead
+            unreached = self._unreached | {(report.member, report.rank): report.unreached}
+            self._unreached = {key: slots for key, slots in unreached.items() if slots and not is_dead(*key[0])}
+
+    def cut_off_from(self, member: Member) -> set[int]:
+        """Return the slots that train on and have no link with this replica. If there are any, it must sit out."""
+        with self._lock:
+            is_dead, progress = self.membership.is_dead, self.state.progress
+            links = [
+                (one.slot, other) for (one, _), slots in self._unreached.items() if not is_dead(*one) for other in slots
+            ]
+            slots = {slot for slot in self.membership.peers if slot not in progress or not progress[slot].left}
+            group = largest_group(slots, links, {holder.slot for holder in self._log.holders})
+        return group.intersection(slot for link in links if member.slot in link for slot in link) - {member.slot}
 
     def record_retired(self, slot: int) -> None:
         """Record that a replica is permanently retired."""
@@ -116,7 +161,10 @@ class Registry:
 
     def record_progress(self, slot: int, progress: ReplicaProgress) -> None:
         """Record how far a replica is, unless it has ended."""
-        self.state.apply(Changes(progress={slot: progress}))
+        with self._lock:
+            self.state.apply(Changes(progress={slot: progress}))
+            if progress.at_sync:
+                self._record_arrival(slot)
 
     def record_readiness(self, slot: int, readiness: Readiness) -> None:
         """Record a replica's stage and plans, unless a later report has come."""
@@ -179,17 +227,44 @@ class Registry:
 
     def _add(self, update: Membership) -> None:
         self.state.apply(Changes(membership=update))
+        if update.ended or any(entry.incarnation for entry in update.peers.values()):
+            self._log.remove_dead(self.membership.is_dead)
+
+    def _record_arrival(self, slot: int) -> None:
+        if self._window is not None:
+            self._window.record(slot, 0, 0.0, self._clock.monotonic())
+
+    def _awaited(self) -> list[Member]:
+        """Return the replicas that have asked for a quorum, and the members that hold the head or may hold it."""
+        log, progress_by_slot = self._log, self.state.progress
+        awaited = {member for member in log.unreported if member.slot not in progress_by_slot}
+        for slot, progress in progress_by_slot.items():
+            member = Member(slot, progress.incarnation)
+            is_expected = progress.is_member and (log.head is None or member in log.holders)
+            if (is_expected or progress.at_sync) and not progress.left:
+                awaited.add(member)
+        return sorted(awaited)
+
+    def _late(self, awaited: Sequence[Member], ahead_s: float = 0.0) -> set[int]:
+        if self._window is None:
+            return set()
+        slots, holders = {member.slot for member in awaited}, {member.slot for member in self._log.holders}
+        return self._window.late(slots, holders, self._clock.monotonic(), ahead_s)
 
     def _check_not_ended(self, slot: int, incarnation: int) -> None:
         if self.membership.is_dead(slot, incarnation):
             raise IncarnationEnded(f"incarnation {incarnation} of replica {slot} has ended")
 
     def _living(self) -> list[Holder]:
-        """Return the registered holders, with leases included in their load."""
+        """Return the registered holders with the states that a joiner may take. Their load includes the leases."""
         leases = self._leases.load(self.membership.is_dead, self._clock.monotonic())
         return [
-            # A running transfer appears in both counts.
-            replace(holder, load=max(holder.load, leases.get(holder.member, 0)))
+            replace(
+                holder,
+                held=tuple(state for state in holder.held if self._log.admits(state.commit)),
+                # A running transfer appears in both counts.
+                load=max(holder.load, leases.get(holder.member, 0)),
+            )
             for slot, holder in self._holders.items()
             if slot in self.membership.peers and self.membership.peers[slot].incarnation == holder.incarnation
         ]
@@ -199,36 +274,25 @@ class RegistryServer:
     """Serves a registry over the links that its clients open (``registry_link``)."""
 
     def __init__(
-        self,
-        host: str,
-        port: int,
-        token: str,
-        *,
-        clock: Clock | None = None,
-        tls: Tls | None = None,
-        membership: Membership | None = None,
+        self, host: str, port: int, token: str, *, tls: Tls | None = None, registry: Registry | None = None
     ) -> None:
         """
         Args:
             port: 0: any that is free.
-            clock: as for ``Registry``, as well as ``membership``.
             tls: None: in plain text.
+            registry: None: that of a new run.
 
         Raises:
             OSError: it cannot listen there.
             ValueError: the token is empty.
         """
-        self._registry = Registry(clock, membership)
-        self._listener = LinkListener(host, port, token, tls, state=self._registry.state, answer=self._answer)
+        self.registry = registry or Registry()
+        self._listener = LinkListener(host, port, token, tls, state=self.registry.state, answer=self._answer)
 
     @property
     def url(self) -> str:
         """``http://host:port``; with ``tls``: ``https://host:port``."""
         return self._listener.url
-
-    def alive(self, window: GraceWindow | None = None) -> list[str]:
-        """As ``Registry.alive``."""
-        return self._registry.alive(window)
 
     def close(self) -> None:
         """Stop listening. Idempotent."""
@@ -237,20 +301,25 @@ class RegistryServer:
     def _answer(self, target: str, body: Any) -> runtime.Future[Any]:
         future: runtime.Future[Any] = runtime.Future()
         try:
-            future.set_result(self._dispatch(target, body))
+            answer = self._dispatch(target, body)
         except ValueError as error:
             status = HTTPStatus.CONFLICT if isinstance(error, IncarnationEnded) else HTTPStatus.BAD_REQUEST
             future.set_exception(RequestRefused(f"{status.value} {error}"))
+            return future
+        if answer is None or isinstance(answer, dict):
+            future.set_result(answer)
+        else:
+            answer.add_done_callback(lambda verdict: future.set_result(verdict.result()._asdict()))
         return future
 
-    def _dispatch(self, target: str, body: Any) -> dict[str, Any] | None:
-        """Carry out a call. Only ``/donors`` has an answer, since the link itself sends what has changed.
+    def _dispatch(self, target: str, body: Any) -> runtime.Future[Verdict] | dict[str, Any] | None:
+        """Carry out a call. Most have no answer, since the link itself sends what has changed.
 
         Raises:
             IncarnationEnded: the caller's incarnation has ended.
             ValueError: the target is unknown, or the body is invalid.
         """
-        registry = self._registry
+        registry = self.registry
         match target:
             case "/roll":
                 # The caller only waits for the changes that precede the result.
@@ -263,15 +332,25 @@ class RegistryServer:
                 registry.record_suspect(*parse(Member, body))
             case "/retired":
                 registry.record_retired(parse(Retirement, body).slot)
-            case "/heartbeat":
-                registry.record_heartbeat(*parse(HeartbeatReport, body))
+            case "/vote":
+                return registry.vote(parse(Vote, body))
+            case "/confirm":
+                return registry.confirm(parse(Holding, body))
+            case "/holding":
+                registry.record_holding(parse(Holding, body))
+            case "/waiting":
+                return Slots(tuple(sorted(registry.record_wait(parse(WaitReport, body)))))._asdict()
+            case "/links":
+                registry.record_links(parse(LinkReport, body))
+            case "/cut_off":
+                return Slots(tuple(sorted(registry.cut_off_from(parse(Member, body)))))._asdict()
             case "/progress":
                 registry.record_progress(parse(Member, body).slot, parse(ReplicaProgress, body))
             case "/readiness":
                 registry.record_readiness(parse(Member, body).slot, parse(Readiness, body))
             case "/held":
                 report = parse(StateReport, body)
-                state = HeldState(outer_step=report.outer_step, state_hash=report.state_hash)
+                state = HeldState(commit=report.commit, state_hash=report.state_hash)
                 registry.record_state(report.slot, report.incarnation, state, host=report.host, load=report.load)
             case "/donors":
                 return registry.assign_donors(parse(DonorRequest, body)).to_json()

@@ -1,7 +1,7 @@
 """The registry's client, with a local copy of the membership that the registry keeps current over one link.
 
-Training must not depend on the registry. During an outage the local copy stays valid: dead incarnations stay dead, and
-a stale address is just an unreachable peer. The client resends what a restarted registry lacks.
+During an outage the local copy stays valid: dead incarnations stay dead, and a stale address is just an unreachable
+peer. The client resends what a restarted registry lacks.
 """
 
 from __future__ import annotations
@@ -16,14 +16,16 @@ from elastic_train import runtime
 from elastic_train.lighthouse.members import (
     Changes,
     DonorList,
-    HeartbeatReport,
+    LinkReport,
     Member,
     Membership,
     PeerEntry,
     Readiness,
     ReplicaProgress,
     Retirement,
+    Slots,
     StateReport,
+    WaitReport,
     parse,
 )
 from elastic_train.lighthouse.registry_link import Call, Link
@@ -39,11 +41,11 @@ logger = logging.getLogger(__name__)
 _POLL_TIMEOUT_S = 1.0
 """Timeout of requests that delay training."""
 _DONORS_TIMEOUT_S = 5.0
-"""Timeout of a request for donors. The fallback, polling the peers, is slower."""
+"""Timeout of a request for donors."""
 _REPORT_TIMEOUT_S = 10.0
 """Timeout of reports."""
 
-_RESENT_TARGETS = ("/register", "/progress", "/readiness")
+_RESENT_TARGETS = ("/register", "/progress", "/readiness", "/held", "/holding")
 """The last of each of these reports is sent again on every new connection."""
 
 
@@ -115,10 +117,17 @@ class RegistryClient:
         self.state.apply(Changes(membership=Membership(ended={slot: incarnation})))
         return self._try_request("/ended", Member(slot, incarnation)._asdict(), timeout_s=_REPORT_TIMEOUT_S)
 
-    def send_heartbeat(self, slot: int, incarnation: int, replica_id: str, valid_ms: int) -> None:
-        """Report a replica as alive for ``valid_ms``; 0: no longer alive. A lost heartbeat is not retried."""
-        heartbeat = HeartbeatReport(slot, incarnation, replica_id, valid_ms)
-        self._try_request("/heartbeat", heartbeat._asdict(), timeout_s=_POLL_TIMEOUT_S)
+    def report_wait(self, report: WaitReport) -> tuple[int, ...]:
+        """Report that a rank waits for its peers, and return the slots that are late."""
+        return self._request_slots("/waiting", report._asdict()) or ()
+
+    def report_links(self, report: LinkReport) -> bool:
+        """Report which peers a rank cannot reach. Return False if the request failed."""
+        return self._try_request("/links", report._asdict(), timeout_s=_POLL_TIMEOUT_S)
+
+    def fetch_cut_off(self, member: Member) -> tuple[int, ...] | None:
+        """Return the slots that train on and have no link with that replica; None if the registry does not answer."""
+        return self._request_slots("/cut_off", member._asdict())
 
     def report_progress(self, slot: int, progress: ReplicaProgress) -> None:
         """Report how far a replica is, without waiting."""
@@ -144,18 +153,9 @@ class RegistryClient:
         """Report that a replica is permanently retired. Return False if the request failed."""
         return self._try_request("/retired", Retirement(slot)._asdict(), timeout_s=_REPORT_TIMEOUT_S)
 
-    def report_state(
-        self, slot: int, incarnation: int, *, outer_step: int, state_hash: int, host: str, load: int = 0
-    ) -> None:
-        """Report the newest of the two states that a replica serves. A failed report is not retried.
-
-        Args:
-            state_hash: over all its ranks, signed 64 bit.
-            host: where it runs; a joiner on the same host is sent to it first.
-            load: joiners that it serves now.
-        """
-        report = StateReport(slot, incarnation, outer_step, state_hash, host, load)
-        self._try_request("/held", report._asdict(), timeout_s=_POLL_TIMEOUT_S)
+    def report_state(self, report: StateReport) -> None:
+        """Report the newest of the two states that a replica serves, without waiting."""
+        self.send("/held", report._asdict())
 
     def request_donors(
         self,
@@ -221,6 +221,13 @@ class RegistryClient:
     def fetch_peers(self) -> Mapping[int, PeerEntry]:
         """Fetch the registered replicas by slot, including this one."""
         return self.fetch_membership().peers
+
+    def _request_slots(self, target: str, body: Mapping[str, Any]) -> tuple[int, ...] | None:
+        try:
+            return parse(Slots, self._request(target, body, timeout_s=_POLL_TIMEOUT_S)).slots
+        except (RequestFailed, ValueError) as error:
+            logger.debug("the request %s with %s failed: %s", target, body, error)
+            return None
 
     def _try_request(self, target: str, body: Mapping[str, Any] | None, *, timeout_s: float) -> bool:
         """Send a request that training can do without. Return False if it failed."""

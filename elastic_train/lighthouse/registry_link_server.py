@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 _MEMBERSHIP_PACE_S = 0.0002
 _PROGRESS_PACE_S = 0.002
 """Least seconds between two pushes, for each link. So pushes take the same share of a core with any number of links."""
-_REPORTS = ("/progress", "/readiness", "/heartbeat", "/held", "/taken")
+REPORTS = ("/progress", "/readiness", "/held", "/taken", "/vote", "/waiting")
 """Frequent calls, whose answers bring no changes. So clients stay at one version, and share its encoding."""
 _SWEEP_S = 30.0
 """Interval of the check for vanished clients."""
@@ -90,7 +90,7 @@ class LinkServer:
         self._pushed_version, self._pushed_at = state.version, 0.0
         self._is_closed = False
         self._thread = runtime.Thread(target=self._run, name="links", daemon=True)
-        state.on_change = self._wake
+        state.listeners.append(self._wake)
         self._thread.start()
 
     def adopt(self, connection: socket.socket) -> None:
@@ -182,7 +182,7 @@ class LinkServer:
         else:
             result = {"refused" if isinstance(error, RequestRefused) else "failed": str(error)}
         if client in self._clients:
-            changes = b"" if target in _REPORTS else self._take_changes(client)
+            changes = b"" if target in REPORTS else self._take_changes(client)
             self._send(client, changes + encode({"id": call_id, **result}))
 
     def _push(self, client: _Client, more: bytes = b"") -> None:

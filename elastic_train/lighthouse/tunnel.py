@@ -1,4 +1,4 @@
-"""A replica's way to the Lighthouse's gate. torchft's Manager speaks only plain gRPC, so the tunnel adds the TLS."""
+"""A replica's way to the Lighthouse's gate. torchft's clients speak only plain gRPC, so the tunnel adds the TLS."""
 
 from __future__ import annotations
 

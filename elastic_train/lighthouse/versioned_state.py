@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from itertools import takewhile
 
 from elastic_train import runtime
-from elastic_train.lighthouse.members import Changes, Membership, Readiness, ReplicaProgress
+from elastic_train.lighthouse.members import Changes, Epoch, Membership, Readiness, ReplicaProgress
 
 
 class VersionedState:
@@ -14,10 +14,12 @@ class VersionedState:
 
     def __init__(self, membership: Membership | None = None) -> None:
         self.membership = Membership()
+        self.epoch = Epoch()
         self.version = 0
         self.membership_version = 0
-        """The version of the last change of the membership or of a replica's readiness. Both are rare, and urgent."""
-        self.on_change: Callable[[], None] = lambda: None
+        """The version of the last change of membership, readiness or epoch. These are rare, and urgent."""
+        self.listeners: list[Callable[[], None]] = []
+        """Called after each change."""
         self._progress: dict[int, ReplicaProgress] = {}
         self._readiness: dict[int, Readiness] = {}
         # By slot, the version of its last change; oldest first.
@@ -60,10 +62,13 @@ class VersionedState:
                 if last is None or (readiness.incarnation, readiness.number) > (last.incarnation, last.number):
                     self._readiness[slot], self.membership_version, is_new = readiness, version, True
                     _stamp(self._readiness_versions, slot, version)
+            if changes.epoch > self.epoch:
+                self.epoch, self.membership_version, is_new = changes.epoch, version, True
             if not is_new:
                 return
             self.version = version
-        self.on_change()
+        for listener in self.listeners:
+            listener()
 
     def since(self, version: int) -> tuple[int, Changes]:
         """Return the current version, and what has changed after ``version``; after 0: everything."""
@@ -79,7 +84,9 @@ class VersionedState:
             readiness = {
                 slot: self._readiness[slot] for slot in _slots_changed_after(self._readiness_versions, version)
             }
-            return self.version, Changes(membership=membership, progress=progress, readiness=readiness)
+            return self.version, Changes(
+                membership=membership, progress=progress, readiness=readiness, epoch=self.epoch
+            )
 
     def _merge(self, update: Membership, version: int) -> bool:
         before, after = self.membership, self.membership.merged(update)

@@ -45,7 +45,11 @@ _CAUSES: Mapping[str, str] = {
 _NAMED = 8
 """Above this number, replicas are counted instead of listed."""
 
-_AWAITED: Mapping[str, str] = {"the quorum": "the other replicas", "the Lighthouse": "the sync coordinator"}
+_AWAITED: Mapping[str, str] = {
+    "the quorum": "the other replicas",
+    "the commit": "the result of the sync",
+    "the Lighthouse": "the sync coordinator",
+}
 """What a replica waits for, where the log has a term of the project."""
 
 _DETAILS = frozenset(
@@ -489,7 +493,13 @@ def _sync_retried(event: Record, run_state: RunState) -> str:
 def _doubt_settled(event: Record, run_state: RunState) -> str:
     outcome = {"commit": "it succeeded", "abort": "it failed"}.get(event["outcome"], event["outcome"])
     after = f" after {seconds(event['duration_s'])}" if "duration_s" in event else ""
-    return f"replica {event['replica']} missed the result of a sync; the others report{after} that {outcome}"
+    return f"replica {event['replica']} missed the result of a sync, and has learned{after} that {outcome}"
+
+
+def _link_broken(event: Record, run_state: RunState) -> str:
+    hosts = ", ".join(dict.fromkeys(filter(None, event.get("peer_hosts", ()))))
+    peers = slots(event["peers"]) + (f" on {hosts}" if hosts else "")
+    return f"replica {event['replica']} has no link with {peers}, and sits out until that is back"
 
 
 def _drain_started(event: Record, run_state: RunState) -> str:
@@ -558,6 +568,7 @@ FORMATTERS: Mapping[str, Callable[[Record, RunState], str | None]] = {
     "quorum_changed": _quorum_changed,
     "sync_retried": _sync_retried,
     "doubt_settled": _doubt_settled,
+    "link_broken": _link_broken,
     "fenced": lambda _, state: fence_message(state.learning.fences[-1]),
     "loss_spiked": lambda _, state: spike_message(state.learning.spikes[-1], state),
     "caught_up": _caught_up,

@@ -176,6 +176,10 @@ class ReplicaActorGroup:
         handle = self._handles[spec.rank * len(self._handles) // self._ranks]
         return await handle.call_with_timeout(handle.actor.inject, spec)
 
+    async def kill(self, number: int) -> None:
+        """Kill rank 0, if it is of that incarnation."""
+        await self._handles[0].call_with_timeout(self._handles[0].actor.kill, number)
+
     async def read_segment(self, host_index: int, offsets: SegmentOffsets) -> SegmentRecords:
         """Return the events and metrics of one host after ``offsets``."""
         return await self._handles[host_index].call_via_port(ReplicaActor.read_segment, offsets)

@@ -108,8 +108,7 @@ class Drain:
             if run.is_interrupted
             else "the run cannot go on: the replicas leave, and one writes a checkpoint"
         )
-        if run.config.diloco.grace_s is not None:
-            run.log.subscribe(self._on_event)
+        run.log.subscribe(self._on_event)
         await ask_to_leave(run.run_attempt, self._slots, within_s)
         self._commits_until = run.clock.monotonic() + within_s + run.config.recovery.hang_timeout_s
         await self._wait_for_last_commit()
@@ -124,7 +123,7 @@ class Drain:
                 self._last_commit = event
 
     def _may_commit(self, slot: ReplicaSlot) -> bool:
-        """A replica that a majority has left out never commits alone."""
+        """A replica that the others have left out does not commit alone during a drain."""
         is_member = self._last_commit is None or slot.slot in self._last_commit.participants
         return is_member and slot.state is ReplicaState.DRAINING and not slot.has_left
 

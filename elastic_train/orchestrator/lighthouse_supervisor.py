@@ -1,7 +1,7 @@
 """Starts and watches the process of the Lighthouse and the registry, and restarts it at the same address.
 
 Replicas only notice a longer wait at a sync. So a restart preserves all they rely on: the addresses, the tokens, and
-the registry's ended incarnations and retired slots.
+the registry's ended incarnations and retired slots. The registry rebuilds its commits from the replicas.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from elastic_train import runtime
 from elastic_train.config import EnvironmentProblem
 from elastic_train.events import Record
 from elastic_train.futures import first_of, result, within
-from elastic_train.lighthouse.actor import LighthouseActor, Listening, Ports
+from elastic_train.lighthouse.actor import GateRequest, LighthouseActor, Listening, Ports
 from elastic_train.lighthouse.gate import MOST_STRANGERS, gate_tls
 from elastic_train.lighthouse.liveness import is_responding
-from elastic_train.lighthouse.members import Membership
+from elastic_train.lighthouse.members import Member, Membership, RegistryStart
 from elastic_train.net.tls import tls_of
 from elastic_train.orchestrator.addresses import ReservedPort
 from elastic_train.orchestrator.control_events import FaultInjected, control_event
@@ -55,12 +55,12 @@ class LighthouseProcess:
     """The controller's handle on one process that serves the Lighthouse and the registry."""
 
     def __init__(
-        self, run: RunContext, host: Host, number: int, page_token: str, on_stranger: Callable[[str], None]
+        self, run: RunContext, host: Host, number: int, page_token: str, on_request: Callable[[GateRequest], None]
     ) -> None:
         """
         Args:
             number: of restarts before this process.
-            on_stranger: called with each address that the gate refuses.
+            on_request: called with what the gate passes on.
         """
         self._run = run
         self._mesh = host.mesh.spawn_procs(
@@ -75,11 +75,11 @@ class LighthouseProcess:
             run.folder.lighthouse_log,
             page_token,
         )
-        self._on_stranger = on_stranger
+        self._on_request = on_request
         self._reporting: asyncio.Task[None] | None = None
         self._watch: ProcessWatch | None = None
 
-    async def start(self, ports: Ports, membership: Membership) -> Listening:
+    async def start(self, ports: Ports, start: RegistryStart) -> Listening:
         """Start both servers.
 
         Raises:
@@ -91,7 +91,7 @@ class LighthouseProcess:
                 # First, so that a process which fails later is killed, and keeps no port.
                 self._watch = ProcessWatch(ProcessId(*await result(self._actor.process.call_one())))
                 # A call to a dead process would wait for ever.
-                done = await first_of(result(self._actor.start.call_one(ports, membership)), self._raise_at_end())
+                done = await first_of(result(self._actor.start.call_one(ports, start)), self._raise_at_end())
                 listening: Listening = done.pop().result()
         except Exception as error:
             if isinstance(error, TimeoutError) or self._watch is None or self.is_gone:
@@ -105,8 +105,8 @@ class LighthouseProcess:
                 f"the sync coordinator cannot listen on {settings.host}:{ports.lighthouse}: "
                 "set lighthouse.port to a free port, or to 0 for any"
             ) from error
-        if gate_tls(settings) is not None:
-            self._reporting = asyncio.ensure_future(self._report_strangers())
+        if not settings.address:
+            self._reporting = asyncio.ensure_future(self._pass_requests_on())
         return listening
 
     async def _raise_at_end(self) -> NoReturn:
@@ -114,11 +114,11 @@ class LighthouseProcess:
             await asyncio.sleep(_POLL_S)
         raise ProcessLookupError("the Lighthouse's process has ended")
 
-    async def _report_strangers(self) -> None:
+    async def _pass_requests_on(self) -> None:
         # The call may fail when the process dies, which ``wait_for_exit`` reports.
         with contextlib.suppress(Exception):
             while True:
-                self._on_stranger(await result(self._actor.wait_for_stranger.call_one()))
+                self._on_request(await result(self._actor.wait_for_request.call_one()))
 
     async def wait_for_exit(self) -> ProcessEnd:
         """Wait until the process is gone. Return how it ended, according to the kernel or Monarch."""
@@ -178,8 +178,10 @@ class LighthouseSupervisor:
     If ``lighthouse.address`` names an external Lighthouse, the process serves only the registry.
     """
 
-    def __init__(self, run: RunContext) -> None:
+    def __init__(self, run: RunContext, on_kill: Callable[[Member], object]) -> None:
+        """``on_kill`` is called with a replica that a user ends from the Lighthouse's page."""
         self._run = run
+        self._on_kill = on_kill
         self._host: Host
         self._page_token = ""
         self._process: LighthouseProcess | None = None
@@ -259,15 +261,23 @@ class LighthouseSupervisor:
             port.close()
 
     async def _start(self, membership: Membership) -> Listening:
-        process = LighthouseProcess(self._run, self._host, self._starts, self._page_token, self.note_stranger)
+        process = LighthouseProcess(self._run, self._host, self._starts, self._page_token, self._on_request)
         # Store it before it starts, so that ``close`` stops it after an interruption.
         self._process = process
+        replicas = tuple(Member(*ready) for ready in self._run.ready_incarnations.items())
+        start = RegistryStart(restarts=self._starts, membership=membership, replicas=replicas)
         self._starts += 1
-        listening = await process.start(self._ports, membership)
+        listening = await process.start(self._ports, start)
         self._started_at = self._run.clock.monotonic()
         address, pid = listening.lighthouse, listening.process.pid
         self._run.log.emit("lighthouse_started", address=address, pid=pid, restarts=self._starts - 1)
         return listening
+
+    def _on_request(self, request: GateRequest) -> None:
+        if isinstance(request, str):
+            self.note_stranger(request)
+        else:
+            self._on_kill(request)
 
     async def _wait_until_lost(self) -> ProcessEnd:
         """Wait until the process is gone. Kill it if it stops responding."""

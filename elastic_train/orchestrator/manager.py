@@ -14,6 +14,7 @@ from elastic_train.config import ConfigError, EnvironmentProblem
 from elastic_train.config.fault_spec import FaultSpec
 from elastic_train.futures import cancel_all, first_of
 from elastic_train.lifecycle import ReplicaState, Trigger
+from elastic_train.lighthouse.members import Member
 from elastic_train.orchestrator.control_socket import ControlServer, Reply, Request
 from elastic_train.orchestrator.drain import Drain
 from elastic_train.orchestrator.host_changes import HostChanges
@@ -55,7 +56,7 @@ class OrchestrationManager:
         run.log.subscribe(self._split_check.on_event)
         slots = range(run.config.orchestrator.replicas)
         self._slots = [ReplicaSlot(SlotHosts(slot, run), run, self._count_live_others) for slot in slots]
-        self._lighthouse = LighthouseSupervisor(run)
+        self._lighthouse = LighthouseSupervisor(run, self._kill)
         self._host_changes = HostChanges(run, self._slots)
         self._control = ControlServer(self._answer)
         self._wandb = WandbRun(run, self._run_state)
@@ -243,6 +244,10 @@ class OrchestrationManager:
             slot = self._slots[fault.replica]
             if slot.state is ReplicaState.RUNNING:
                 await slot.inject(fault)
+
+    def _kill(self, member: Member) -> None:
+        self._run.log.emit("note", text=f"replica {member.slot} is killed, as requested on the sync coordinator's page")
+        self._background.append(asyncio.ensure_future(self._slots[member.slot].kill(member.incarnation)))
 
     async def _answer(self, request: Request) -> Reply:
         match request["op"]:

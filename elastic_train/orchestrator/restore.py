@@ -149,8 +149,8 @@ class Restorer:
                 return request
             if run_attempt.is_outdated():
                 # Say replicas 0 and 1 have gone on without the slow replica 2, saved outer step 8, and died. Replica 2
-                # still holds outer step 7, and its guard now lets it commit alone. It would train a second model beside
-                # the stored one, so the run restores although a replica holds a state.
+                # still holds outer step 7, and the registry now lets it go on from there. It would train a second model
+                # beside the stored one, so the run restores although a replica holds a state.
                 await self._merge_all()
                 lost = "the state of the last checkpoint"
                 if run_attempt.is_outdated() and (request := self._restore_request_for(lost)) is not None:

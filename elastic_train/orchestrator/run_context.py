@@ -52,6 +52,8 @@ class RunContext:
     """The registry's address, once it is known."""
     token: str = field(default="", repr=False)
     """Authenticates requests to the registry and to replicas. Unique to this run, and never stored."""
+    ready_incarnations: dict[int, int] = field(default_factory=dict)
+    """By slot, the last incarnation that was ready to train. A restarted registry must hear from it, or of its end."""
     standby_gate: StandbyGate = field(default_factory=StandbyGate)
     """Decides when a standby may start."""
     local_starts: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(4 * usable_cores()))

@@ -199,6 +199,12 @@ class ReplicaSlot:
         await self.merge_events()
         return injected_before != self._injected_in == number
 
+    async def kill(self, number: int) -> None:
+        """Kill rank 0 of that incarnation, even if it hangs. The replica then fails, as after any crash."""
+        if self._hosts.actor_group is not None:
+            with contextlib.suppress(ReplicaActorLost, TimeoutError):
+                await self._hosts.actor_group.kill(number)
+
     async def drain(self, within_s: float) -> None:
         """Request that the replica leaves at its next commit, within ``within_s`` at the latest."""
         self._run.log.emit(
@@ -380,6 +386,7 @@ class ReplicaSlot:
             self._run.standby_gate.on_start_began(self.slot)
             if (failure := await actor_group.start(incarnation)) is not None:
                 return failure
+        self._run.ready_incarnations[self.slot] = incarnation.number
         self.apply(Trigger.READY)
         if incarnation.joining:
             return await self._join(actor_group, late=False)

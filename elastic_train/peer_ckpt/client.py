@@ -81,7 +81,7 @@ class PeerClient:
         """As ``status``, but None also if the fields that describe a replica are missing or invalid."""
         if (status := self.status(address, attempt, dead, timeout_s)) is None:
             return None
-        numbers = ("incarnation", "outer_step", "state_hash", "loading")
+        numbers = ("incarnation", "outer_step", "state_hash")
         invalid = [
             name for name in numbers if type(status.get(name)) is not int or not -_INT64 <= status[name] < _INT64
         ]

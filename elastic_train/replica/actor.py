@@ -26,7 +26,7 @@ from elastic_train.futures import T, cancel_all, from_storage, result
 from elastic_train.process_setup import redirect_output
 from elastic_train.replica.compilation.folder import HostArchives, compile_folder
 from elastic_train.replica.health.failure import ReplicaFailure
-from elastic_train.replica.health.process_watch import ProcessId, is_alive
+from elastic_train.replica.health.process_watch import ProcessId, is_alive, kill_process
 from elastic_train.replica.incarnation import (
     Incarnation,
     SaveResult,
@@ -243,6 +243,13 @@ class ReplicaActor(Actor):
         return await self._call_rank(local_rank, lambda procs: procs.process_actor(local_rank).arm.call_one(spec)) == [
             True
         ]
+
+    @concurrent_endpoint
+    async def kill(self, number: int) -> None:
+        """Kill this host's first rank, if it is of that incarnation."""
+        incarnation, procs = self._supervisor.incarnation, self._supervisor.procs
+        if incarnation is not None and incarnation.number == number and procs is not None and procs.process_ids:
+            kill_process(procs.process_ids[0])
 
     async def _call_rank(self, local_rank: int, request: Callable[[Procs], Awaitable[T]]) -> list[T]:
         """Return one rank's reply in a list, which is empty if the rank is dead. Monarch would wait for ever."""

@@ -116,8 +116,12 @@ class SyncEvents:
         )
 
     def on_doubt_resolved(self, outer_step: int, outcome: str, duration_s: float) -> None:
-        """Log how peers resolved an attempt in doubt: this replica voted yes but missed the result."""
+        """Log how an attempt has ended on which this replica had voted, and had to ask the registry again."""
         self.emit("doubt_settled", outer_step=outer_step, outcome=outcome, duration_s=round(duration_s, 4))
+
+    def on_link_broken(self, hosts: Mapping[int, str]) -> None:
+        """Log that this replica sits out, as it has no link with these slots."""
+        self.emit("link_broken", peers=list(hosts), peer_hosts=list(hosts.values()))
 
     def on_fenced(self, cause: str, outer_step: int, excess: Excess | None = None) -> None:
         """Log that this replica is excluded from the average and loads a donor's state."""

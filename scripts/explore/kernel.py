@@ -43,7 +43,7 @@ class Process:
         self.on_exit: list[Callable[[], object]] = []
         """Called by its host's operating system, in no process."""
         self.on_sent: Callable[[], object] = _do_nothing
-        """Called when its part of a collective between replicas is on its way."""
+        """Called when its vote is on its way."""
         self.deferred: list[tuple[Callable[[Any], object], Any]] = []
         self._pauses = 0
 

@@ -10,6 +10,7 @@ import torch
 from elastic_train.diloco.engine import Sync
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.events import Record
+from elastic_train.lighthouse.members import CommitId
 from elastic_train.replica.drain_request import DrainRequest
 from elastic_train.replica.engines.factory import make_engine_builder
 from elastic_train.replica.fault_injection import FaultPlan
@@ -119,6 +120,18 @@ class _Loop(TrainingLoop):
     def __init__(self, rank: Rank, *arguments: Any, **options: Any) -> None:
         self._rank = rank
         super().__init__(*arguments, **options)
+
+    def _build_engine(self, restored: Any) -> None:
+        super()._build_engine(restored)
+        engine: Any = self.engine
+        committer = engine._connections.committer
+        confirm = committer.confirm
+
+        def confirm_at_point(commit: CommitId) -> bool:
+            self._rank.observer.on_point(self._rank, "confirm")
+            return bool(confirm(commit))
+
+        committer.confirm = confirm_at_point
 
     def run(self, late: bool = False) -> TrainEnd:
         self._rank.has_begun = True

@@ -84,9 +84,9 @@ _LASTING = (
 )  # fmt: skip
 SYNC_POINTS = ("step", "quorum", "reduce", "vote", "voted", "commit", "snapshot")
 """The product's fault points, and the moment at which a vote is on its way."""
-HEAL_POINTS = ("heal_started", "heal_finished")
+HEAL_POINTS = ("heal_started", "confirm", "heal_finished")
+"""Two events, and the moment at which a state has arrived."""
 POINTS = (*SYNC_POINTS, *HEAL_POINTS, "fenced")
-"""The others are events."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -268,8 +268,8 @@ def _draw_settings(chance: random.Random) -> Settings:
             overlap_steps=overlap_steps,
             sync_every=interval * fragments,
             interval="time" if one_in(8) else "steps",
-            grace_s=chance.choice((0.3, 1.0)) if one_in(2 if replicas > 2 else 4) else None,
         )
+    settings = replace(settings, grace_s=chance.choice((0.3, 1.0)) if one_in(2) else None)
     steps = gradient_steps + syncs * settings.sync_every // settings.fragments
     return replace(settings, steps=steps, checkpoint_interval=max(1, steps // 3) if one_in(4) else 0)
 
@@ -292,9 +292,10 @@ class _FaultDrawer:
         if settings.replicas > 1:
             chains += [self._alternating_pauses, self._struck_heal, self._struck_heal]
             chains += [self._partition] if settings.hosts else []
-            chains += [self._doubt] * 3 if settings.hosts else []
+            chains += [self._lost_verdict, self._lost_head] * 2
+            chains += [self._doubt] * 2 if settings.hosts else []
             chains += [self._missed_vote] * 2 if settings.hosts and settings.gradient_steps else []
-            chains += [self._straggler] * 6 if settings.grace_s and settings.replicas > 2 else []
+            chains += [self._straggler] * 6 if settings.grace_s else []
         faults: list[Fault] = []
         for _ in range(chance.choice((1, 1, 2, 2, 3))):
             first, *rest = chance.choice(chains)()
@@ -344,17 +345,44 @@ class _FaultDrawer:
         yield self._fault(chance.choice((Kind.PAUSE, Kind.KILL)), second, seconds=seconds, delay_s=seconds - 0.01)
 
     def _partition(self) -> Iterator[Fault]:
-        """A replica reaches the controller but no peer, perhaps for longer than the retries last."""
+        """A replica reaches the controller but not some peers, perhaps for longer than the retries would last."""
         chance = self._chance
-        slot, *others = chance.sample(self._slots, len(self._slots))
+        slot, *others = chance.sample(self._slots, chance.choice((2, len(self._slots))))
         seconds = round(chance.choice((0.1, 0.1, 1.0)) * chance.uniform(10.0, 16.0) * self._scale, 2)
         yield self._fault(Kind.CUT, slot, peers=tuple(others), seconds=seconds, point=chance.choice(SYNC_POINTS))
 
     def _straggler(self) -> Iterator[Fault]:
-        """A replica just misses the grace window, and catches up while the run still has syncs left."""
+        """A replica misses the grace window: just, so that it catches up while the run has syncs left, or by far."""
         chance, settings = self._chance, self._settings
-        seconds = round((settings.grace_s or 0.0) + chance.uniform(0.1, 0.4) + settings.step_s, 2)
-        yield self._fault(Kind.SLOW, chance.choice(self._slots), seconds=seconds, point="step")
+        late_s = chance.uniform(0.1, 0.4) if chance.random() < 0.8 else 6.0
+        seconds = round((settings.grace_s or 0.0) + late_s + settings.step_s, 2)
+        kind, point = chance.choice((Kind.SLOW, Kind.SLOW, Kind.PAUSE)), chance.choice(("step", *SYNC_POINTS))
+        yield self._fault(kind, chance.choice(self._slots), seconds=seconds, point=point)
+
+    def _lost_verdict(self) -> Iterator[Fault]:
+        """The registry dies when some replicas have its answer, and one of them is held up."""
+        chance = self._chance
+        slot, other = chance.sample(self._slots, 2)
+        yield self._fault(Kind.PAUSE, slot, point=chance.choice(("voted", "voted", "commit")), seconds=self._seconds())
+        # With a grace window the others may have gone on by then.
+        yield self._fault(Kind.KILL_LIGHTHOUSE, other, point=chance.choice(("", "commit")), skips=chance.randrange(2))
+        if chance.random() < 0.6:
+            yield self._fault(chance.choice((Kind.KILL, Kind.PAUSE)), other, delay_s=round(chance.random() * 0.1, 3))
+
+    def _lost_head(self) -> Iterator[Fault]:
+        """Some replicas commit without a late one, and die while one of them fetches that commit after a restart."""
+        chance, settings = self._chance, self._settings
+        late, donor, *others = chance.sample(self._slots, len(self._slots))
+        joiner = others.pop() if others else late
+        yield self._fault(
+            Kind.PAUSE, late, point="step", seconds=round((settings.grace_s or 0) + chance.uniform(0.5, 2), 2)
+        )
+        if joiner != late:
+            yield self._fault(Kind.KILL, joiner, point="commit")
+        yield self._fault(chance.choice((Kind.SLOW, Kind.PAUSE)), joiner, point="confirm", seconds=self._seconds())
+        for slot in (donor, *others):
+            yield self._fault(Kind.KILL, slot)
+        yield self._fault(Kind.SLOW, late, point="commit", seconds=self._seconds())
 
     def _struck_heal(self) -> Iterator[Fault]:
         """A replica heals, and meanwhile something happens to it or to its donor."""
@@ -387,44 +415,17 @@ class _FaultDrawer:
         joiner, *donors = chance.sample(self._slots, len(self._slots))
         yield self._fault(Kind.KILL, joiner)
         skips = chance.randrange(3)
-        yield self._fault(Kind.LOSE_ANSWERS, joiner, peers=tuple(donors), point="vote", skips=skips, seconds=0.01)
+        peers, point = chance.choice(((tuple(donors), "reduce"), ((CONTROLLER,), "vote")))
+        yield self._fault(Kind.LOSE_ANSWERS, joiner, peers=peers, point=point, skips=skips, seconds=0.01)
         if chance.random() < 0.7:
             yield self._fault(chance.choice(self._kinds), donors[0], point="fenced", watched=joiner)
 
     def _doubt(self) -> Iterator[Fault]:
-        """One replica's vote does not reach some peers. It may commit, serve a joiner, and die."""
+        """A replica's vote does not reach the registry, or the answer does not reach the replica."""
         chance = self._chance
         voter, *others = chance.sample(self._slots, len(self._slots))
-        joiner = others.pop() if len(others) > 1 and chance.random() < 0.6 else None
-        dies_first = joiner is not None and chance.random() < 0.3
-        if joiner is not None and dies_first:
-            yield self._fault(Kind.KILL, joiner)
-        unreached = tuple(others if joiner is not None else chance.sample(others, chance.randint(1, len(others))))
-        if joiner is None and chance.random() < (0.7 if self._settings.has_default_timeouts else 0.1):
-            # Its host counts as lost, while a peer waits to hear from it. Short timeouts leave little time between.
-            seconds = round(chance.uniform(4.0, 7.0) * self._scale**2, 2)
-            yield self._fault(
-                Kind.LOSE_ANSWERS, others[0], peers=(voter,), point="vote", watched=voter, seconds=seconds
-            )
-            yield self._fault(chance.choice((Kind.MUTE, Kind.CUT)), voter, peers=(CONTROLLER,), seconds=seconds)
-            return
-        kind = chance.choice((Kind.MUTE, Kind.MUTE, Kind.CUT))
-        yield self._fault(
-            kind,
-            voter,
-            peers=unreached,
-            point=chance.choice(("vote",) * 4 + ("reduce",)),
-            seconds=round(self._seconds() + 1.0, 2),
-        )
-        if joiner is None:
-            yield self._fault(
-                chance.choice(self._kinds), chance.choice((voter, *others)), delay_s=round(chance.random() * 0.3, 3)
-            )
-            return
-        if not dies_first:
-            yield self._fault(Kind.KILL, joiner, point="commit")
-        yield self._fault(Kind.KILL, voter, point="heal_finished", watched=joiner)
-        seconds = round(chance.uniform(1.5, 4.0), 2)
-        yield self._fault(chance.choice((Kind.PAUSE, Kind.SLOW)), joiner, seconds=seconds)
-        # If its peers go on without it, they must not have finished when it is back.
-        yield self._fault(Kind.SLOW, others[0], point="commit", seconds=seconds)
+        kind = chance.choice((Kind.MUTE, Kind.DEAFEN, Kind.CUT, Kind.LOSE_ANSWERS))
+        yield self._fault(kind, voter, peers=(CONTROLLER,), point=chance.choice(("vote", "voted")))
+        if chance.random() < 0.8:
+            kind, slot = chance.choice((*self._kinds, Kind.KILL_LIGHTHOUSE)), chance.choice((voter, *others))
+            yield self._fault(kind, slot, delay_s=round(chance.random() * 0.3, 3))

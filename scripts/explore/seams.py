@@ -21,6 +21,7 @@ from elastic_train.lighthouse.actor import ServerProcess
 from elastic_train.lighthouse.members import Changes, parse
 from scripts.explore import ranks, threads
 from scripts.explore.kernel import KERNEL
+from scripts.explore.schedule import CONTROLLER_HOST
 from scripts.explore.stand_ins import actors, collectives, disk, hosts, http, lighthouse, model
 from scripts.explore.stand_ins.network import NETWORK
 
@@ -88,8 +89,8 @@ EVERYWHERE: dict[str, object] = {
     # The Lighthouse.
     "lighthouse.actor.load_native": lambda: lighthouse,
     "lighthouse.liveness.is_responding": lighthouse.is_responding,
-    "replica.engines.manager.LighthouseClient": lighthouse.LighthouseClient,
-    "replica.engines.manager.make_manager": lighthouse.Manager,
+    "lighthouse.gate.Gate": lighthouse.Gate,
+    "diloco.common.quorum.LighthouseClient": lighthouse.LighthouseClient,
     # The collectives.
     "exchange.communicator.GlooCommunicator": collectives.GlooCommunicator,
     "exchange.store.connect_store": collectives.connect_store,
@@ -158,6 +159,7 @@ IN_ONE_MODULE: dict[str, object] = {
     **{f"replica.{name}.os": _OwnProcess() for name in ("actor", "orphan", "rank_supervisor")},
     # The gate is open for data that is never late.
     "replica.data_gate.dist": SimpleNamespace(PrefixStore=_nothing),
+    "lighthouse.actor.LOOPBACK": CONTROLLER_HOST,
     # The simulated link carries objects.
     "lighthouse.registry_client.parse": lambda kind, value: value if kind is Changes else parse(kind, value),
     # These three would keep every schedule's objects for ever.

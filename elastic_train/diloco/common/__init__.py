@@ -13,7 +13,8 @@ From a quorum to a commit:
 When an attempt does not commit:
 
 - ``grace``: gives up an attempt that waits for a late replica
-- ``retries``: counts failed attempts, and looks for a broken link behind them
+- ``retries``: counts failed attempts
+- ``link_probe``: finds the peers that a rank cannot reach
 - ``heals``: logs and counts the heals in place
 - ``peers``: finds donors, and fetches from them
 - ``peer_endpoint``: serves a rank's status and snapshots, and reports to the registry

@@ -17,6 +17,7 @@ from elastic_train.diloco.common.reports import (
     excess,
 )
 from elastic_train.diloco.engine import IncompatibleReplica
+from elastic_train.lighthouse.members import CommitId
 
 
 @dataclass(kw_only=True)
@@ -40,10 +41,15 @@ class AttemptResult:
     """Monotonic time in seconds from which the replica waited only for this attempt."""
 
     @property
-    def id(self) -> str:
-        """The attempt's name in the attempt log: unique, and the same on all members."""
+    def commit(self) -> CommitId:
+        """What the attempt becomes if it commits. Like ``parent``, it is the same on all members."""
         assert self.quorum is not None
-        return f"{self.quorum.key:x}.{self.outer_step + 1}"
+        return CommitId(self.outer_step + 1, self.quorum.key)
+
+    @property
+    def parent(self) -> CommitId:
+        """The commit that the participants have."""
+        return CommitId(self.outer_step, self.commit.quorum if self.commits_since else self.participants[0].quorum)
 
     @property
     def is_participant(self) -> bool:
@@ -95,11 +101,10 @@ def exchange_reports(
         RuntimeError: another member is, or the exchange failed.
     """
     assert attempt.quorum is not None
-    peer_group.set_members(attempt.quorum.rank, len(attempt.quorum.replica_ids))
+    peer_group.set_members(attempt.quorum.rank, len(attempt.quorum.members))
     numbering.record(attempt.quorum)
     report = replace(report, id_base=numbering.base)
     attempt.reports = [MemberReport.from_ints(ints) for ints in peer_group.gather_ints(report.to_ints())]
-    # Include the incarnation, because torchft's replica id survives a restart.
     peer_group.names = tuple(f"{report.slot}.{report.incarnation}" for report in attempt.reports)
     number = numbering.agree([report.id_base for report in attempt.reports])
     attempt.statuses = classify(attempt.reports)

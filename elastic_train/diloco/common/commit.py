@@ -1,15 +1,9 @@
-"""The two-phase commit that makes a candidate the next anchor.
+"""A replica's side of a commit. It takes no state unless the registry has confirmed it (``lighthouse/commit_log.py``).
 
 An all-reduce can succeed on one member and fail on another. If replica 2 dies in the last bucket, replica 0 may have
-the whole mean while replica 1 does not. Without a vote, replica 0 would go on from a new anchor, and replica 1 retry
-from the old one. So the result stays a candidate until every rank of every participant is known to have it:
-
-1. The ranks of a replica gather their results. The replica votes yes only if every rank has complete data.
-2. Each rank sends that vote to the same rank of the other members, and counts the votes that it receives.
-3. The ranks gather what they saw. If one saw the vote pass, the whole replica commits, even if the groups of the other
-   ranks broke. Each yes speaks for all ranks of a replica, so one complete count is enough.
-
-The vote can break off too. If the replica voted yes and no rank saw the result, ``in_doubt`` resolves the attempt.
+the whole mean while replica 1 does not. So the result stays a candidate: the ranks of a replica gather their results,
+rank 0 votes for them all, and the registry answers once every participant has voted. A replica without an answer asks
+again. It never concludes anything from silence, and even after giving an attempt up it waits to hear how that ended.
 """
 
 from __future__ import annotations
@@ -17,70 +11,98 @@ from __future__ import annotations
 import zlib
 from collections.abc import Callable
 from dataclasses import dataclass
-from enum import Enum
-from functools import partial
-from typing import NamedTuple
+from typing import Any
 
 from elastic_train import runtime
+from elastic_train.config import DilocoConfig
 from elastic_train.diloco.common.attempt import AttemptResult
-from elastic_train.diloco.common.in_doubt import AttemptLog, Resolution, resolve
-from elastic_train.diloco.common.peer_collectives import PeerGroup
-from elastic_train.diloco.common.peers import Peers
-from elastic_train.diloco.common.reports import Vote, VoteChoice, VoteResult, count_votes, minority
-from elastic_train.diloco.engine import FaultHook
+from elastic_train.diloco.engine import LoopHooks, SyncFailed, SyncListener
 from elastic_train.diloco.int_record import IntRecord
-from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
-from elastic_train.diloco.updates.contribution import Contribution
-from elastic_train.exchange.communicator import ExchangeError
+from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.exchange.reconfigurable_group import Group
+from elastic_train.lighthouse.members import CommitId, Epoch, Holding, Member, Outcome, Verdict, Vote, parse
+from elastic_train.lighthouse.registry_client import RegistryClient
+from elastic_train.net.http_client import RequestFailed
 from elastic_train.tensors.hashes import combine
 
-_RESOLUTIONS = (Resolution.COMMIT, Resolution.ABORT, Resolution.TIMED_OUT)
-_NOT_YET = -1
-"""Rank 0 broadcasts this while it is in doubt, and then an index of ``_RESOLUTIONS``."""
+_POLL_S = 0.1
+_UNDECIDED = Verdict(Outcome.UNDECIDED)
+_REASONS = {
+    Outcome.ABORTED: "a replica has given the sync up",
+    Outcome.MISMATCH: "replicas computed different candidates from the same data",
+    Outcome.STALE: "other replicas have synced without this one",
+}
 
 
-class CommitOutcome(Enum):
-    """How an attempt ended for this replica."""
+class HeldCommit:
+    """The commit of a rank's state. On rank 0 it is reported in each new epoch, from the thread of the registry's link.
 
-    COMMITTED = "committed"
-    LEFT_OUT = "left out"
-    """This replica was not in the average. The others may have committed."""
-    ABORTED = "aborted"
-    MISMATCH = "mismatch"
-    """All participants had complete data, but computed different candidates."""
+    A report is a promise to ignore the answers of earlier epochs. Without it:
+
+    1. The registry commits outer step 8, sends its answer to replica 1, and restarts.
+    2. Replica 1 reports outer step 7 to the new registry, which makes that the head.
+    3. The old answer arrives, and replica 1 takes an outer step 8 that the log does not have.
+    """
+
+    def __init__(self, registry: RegistryClient, member: Member, rank: int, start: CommitId | None) -> None:
+        """``start`` is the state with which all replicas begin; None: this one is a joiner."""
+        self.registry = registry
+        self.member = member
+        self.commit = start
+        self.epoch = Epoch()
+        """The last for which it has reported."""
+        self._reports = rank == 0
+        self._lock = runtime.Lock()
+        registry.state.listeners.append(self._on_change)
+        self._on_change()
+
+    @property
+    def key(self) -> int:
+        """``CommitId.quorum``; 0 without a state."""
+        return 0 if self.commit is None else self.commit.quorum
+
+    def take(self, commit: CommitId, epoch: Epoch) -> bool:
+        """Take a commit that the registry has confirmed in ``epoch``. Return False if that epoch is over."""
+        with self._lock:
+            if epoch == self.epoch:
+                self.commit = commit
+            return epoch == self.epoch
+
+    def drop(self) -> None:
+        self.commit = None
+        self.report()
+
+    def report(self) -> None:
+        """Tell the registry what this replica holds, without waiting."""
+        with self._lock:
+            self.epoch = self.registry.state.epoch
+            if self._reports:
+                self.registry.send("/holding", Holding(self.member, self.epoch, self.commit)._asdict())
+
+    def _on_change(self) -> None:
+        if self.registry.state.epoch != self.epoch:
+            self.report()
 
 
 @dataclass(frozen=True, kw_only=True)
 class CommitResult:
     """The end of an attempt, the same on all ranks of the replica."""
 
-    outcome: CommitOutcome
-    candidate_hash: int = 0
-    """Hash over all ranks."""
-    voted: bool = False
-    """Whether this replica voted for ``candidate_hash``."""
+    outcome: Outcome
+    """A member that is no participant gets it too, but takes no state."""
+    is_left_out: bool = False
+    """Whether the exchange was complete, and this replica not in the average."""
+    state_hash: int | None = None
+    """Of the candidate over all ranks, if this replica has voted for one."""
     reason: str = ""
-    """Why it was not committed."""
-    group_is_intact: bool = False
-    """Whether the group can be used again."""
+    """Why this replica has not committed."""
     is_in_minority: bool = False
     """After a mismatch: whether the majority computed another candidate."""
-    doubt: str | None = None
-    """The resolution, if the attempt was in doubt."""
-    doubt_s: float = 0.0
 
     @property
-    def may_have_committed_elsewhere(self) -> bool:
-        """Whether it was aborted in doubt. A peer that is dead now may have committed it."""
-        return self.doubt == Resolution.ABORT
-
-
-class YesVote(NamedTuple):
-    """A candidate that this replica voted for. Its peers may have committed it, even if this replica did not."""
-
-    outer_step: int
-    state_hash: int
-    contribution: Contribution
+    def has_committed(self) -> bool:
+        """Whether this replica must make its candidate the state."""
+        return self.outcome is Outcome.COMMITTED and not self.is_left_out
 
 
 @dataclass(frozen=True)
@@ -92,163 +114,143 @@ class _RankResult(IntRecord):
     fingerprint: int
 
 
-@dataclass(frozen=True)
-class _SeenVote(IntRecord):
-    """The result of the vote on one rank. All are false if its group broke."""
+class _Question:
+    """Rank 0's question to the registry. It is sent again until it has an answer of the present epoch."""
 
-    passed: bool
-    refused: bool
-    mismatch: bool
+    def __init__(self, held: HeldCommit, target: str, ask: Callable[[Epoch], Vote | Holding]) -> None:
+        self.was_repeated = False
+        self._held = held
+        self._target = target
+        self._ask = ask
+        self._asked: Vote | Holding | None = None
+        self._answer: runtime.Future[Any] | None = None
+
+    def poll(self, takes: CommitId | None) -> Verdict:
+        """Wait briefly for the verdict. If it is a commit, the replica now holds ``takes``."""
+        held, question = self._held, self._ask(self._held.epoch)
+        if self._answer is None or question != self._asked:
+            self.was_repeated |= self._asked is not None and (self._answer is None or self._asked.epoch != held.epoch)
+            self._asked, self._answer = question, held.registry.send(self._target, question._asdict())
+        if not runtime.wait([self._answer], _POLL_S).done:
+            return _UNDECIDED
+        answer, self._answer = self._answer, None
+        try:
+            verdict = parse(Verdict, answer.result())
+        except (RequestFailed, ValueError):
+            runtime.Event().wait(_POLL_S)
+            return _UNDECIDED
+        if verdict.outcome is Outcome.COMMITTED and takes is not None and not held.take(takes, question.epoch):
+            return _UNDECIDED
+        return verdict
 
 
-class CommitProtocol:
-    """Decides on one rank whether an attempt commits."""
+class Committer:
+    """Asks the registry for one rank. All ranks of a replica call each method together.
+
+    Both raise SyncFailed if the registry gives no answer within ``diloco.quorum_timeout_s``.
+    """
 
     def __init__(
         self,
+        held: HeldCommit,
         *,
-        slot: int,
+        config: DilocoConfig,
         replica_group: ReplicaGroup,
-        peer_group: PeerGroup,
-        attempt_log: AttemptLog,
-        peers: Peers,
-        on_fault_point: FaultHook,
-        on_wait: Callable[[], None],
-        doubt_timeout_s: float,
+        group: Group,
+        hooks: LoopHooks,
+        sync_events: SyncListener,
     ) -> None:
-        self._slot = slot
+        self.is_waiting = False
+        self._held = held
+        self._config = config
         self._replica_group = replica_group
-        self._peer_group = peer_group
-        self._attempt_log = attempt_log
-        self._peers = peers
-        self._on_fault_point = on_fault_point
-        self._on_wait = on_wait
-        self._pause = runtime.Event()
-        self._doubt_timeout_s = doubt_timeout_s
+        self._group = group
+        self._hooks = hooks
+        self._sync_events = sync_events
 
-    def run(self, attempt: AttemptResult, rank_hash: int) -> CommitResult:
-        """Vote on an attempt and return the outcome. Every rank must call this.
-
-        Args:
-            rank_hash: hash of this rank's whole outer state, if the candidate becomes the anchor.
-
-        Raises:
-            ReplicaBroken: another rank died, or the attempt stayed in doubt. The replica must restart.
-        """
-        replica_group = self._replica_group
-        attempt_id = attempt.id if attempt.is_participant else None
-        self._record(attempt_id, AttemptLog.open)
-        ranks = replica_group.gather_records(_RankResult(attempt.complete, rank_hash, _fingerprint(attempt)))
+    def vote(self, attempt: AttemptResult, rank_hash: int) -> CommitResult:
+        """Vote on an attempt, and return its end. ``rank_hash`` is that of this rank's candidate."""
+        ranks = self._replica_group.gather_records(_RankResult(attempt.complete, rank_hash, _fingerprint(attempt)))
         if not all(rank.is_complete for rank in ranks) or len({rank.fingerprint for rank in ranks}) > 1:
-            self._record(attempt_id, AttemptLog.record_novote)
-            self._vote(attempt, Vote(choice=VoteChoice.NO))
-            return CommitResult(outcome=CommitOutcome.ABORTED, reason="another rank of this replica lacks data")
+            self._give_up(attempt)
+            return CommitResult(outcome=Outcome.ABORTED, reason="another rank of this replica lacks data")
+        self._hooks.on_fault_point("vote")
         if not attempt.is_participant:
-            _, seen = self._vote(attempt, Vote(choice=VoteChoice.ABSTAIN))
-            return CommitResult(
-                outcome=CommitOutcome.LEFT_OUT,
-                reason="it was left out of the average",
-                group_is_intact=all(rank.passed for rank in seen),
-            )
-        return self._vote_yes(attempt, combine([rank.rank_hash for rank in ranks]))
-
-    def _vote_yes(self, attempt: AttemptResult, candidate_hash: int) -> CommitResult:
-        """Vote for the candidate. A result that any rank has seen holds for the whole replica."""
-        votes, seen = self._vote(attempt, Vote(choice=VoteChoice.YES, candidate=candidate_hash))
-        if any(rank.passed for rank in seen):
-            self._on_fault_point("commit")
-            self._record(attempt.id, partial(AttemptLog.record_committed, candidate=candidate_hash))
-            return CommitResult(
-                outcome=CommitOutcome.COMMITTED,
-                candidate_hash=candidate_hash,
-                voted=True,
-                group_is_intact=all(rank.passed for rank in seen),
-            )
-        if any(rank.mismatch for rank in seen):
-            self._record(attempt.id, AttemptLog.record_aborted)
-            slots = [report.slot for report in attempt.reports]
-            return CommitResult(
-                outcome=CommitOutcome.MISMATCH,
-                reason="replicas computed different candidates from the same data",
-                is_in_minority=self._replica_group.any(bool(votes) and self._slot in minority(votes, slots)),
-            )
-        if any(rank.refused for rank in seen):
-            self._record(attempt.id, AttemptLog.record_aborted)
-            return CommitResult(
-                outcome=CommitOutcome.ABORTED, candidate_hash=candidate_hash, voted=True, reason="a replica voted no"
-            )
-        return self._resolve_in_doubt(attempt, candidate_hash)
-
-    def _vote(self, attempt: AttemptResult, vote: Vote) -> tuple[list[Vote], list[_SeenVote]]:
-        """Cast the replica's vote. Return the members' votes as this rank got them, and the result on each rank."""
-        votes, result = self._exchange_votes(attempt, vote)
-        seen = _SeenVote(result is VoteResult.PASSED, result is VoteResult.REFUSED, result is VoteResult.MISMATCH)
-        return votes, self._replica_group.gather_records(seen)
-
-    def _exchange_votes(self, attempt: AttemptResult, vote: Vote) -> tuple[list[Vote], VoteResult | None]:
-        """Exchange votes in this rank's peer group. The result is None if the group broke."""
-        if not attempt.complete:
-            return [], None
-        self._on_fault_point("vote")
-        try:
-            votes = [Vote.from_ints(ints) for ints in self._peer_group.gather_ints(vote.to_ints())]
-        except ExchangeError:
-            self._peer_group.abort()
-            return [], None
-        return votes, count_votes(votes, attempt.statuses)
-
-    def _resolve_in_doubt(self, attempt: AttemptResult, candidate_hash: int) -> CommitResult:
-        assert attempt.quorum is not None
-        began = runtime.monotonic()
-        resolution = Resolution.TIMED_OUT
-        # Replicas that cannot reach each other would all time out at once, and restart without the state. So they give
-        # up in turn: each that does is soon known to be dead, which lets the last one settle its doubt.
-        timeout_s = self._doubt_timeout_s * (1 + attempt.quorum.rank / 4)
-        if self._replica_group.rank == 0:
-            incarnations = {
-                report.slot: report.incarnation for report in attempt.participants if report.slot != self._slot
-            }
-            resolution = resolve(
-                attempt.id,
-                candidate_hash,
-                incarnations.keys(),
-                self._attempt_log,
-                ask=lambda slot, name, dead: self._peers.ask(slot, incarnations[slot], name, dead),
-                is_dead=lambda slot: self._peers.is_dead(slot, incarnations[slot]),
-                timeout_s=timeout_s,
-                monotonic=runtime.monotonic,
-                wait=self._wait,
-            )
-        while (code := self._replica_group.broadcast_int(_RESOLUTIONS.index(resolution))) == _NOT_YET:
-            self._on_wait()
-        resolution = _RESOLUTIONS[code]
-        if resolution is Resolution.TIMED_OUT:
-            step = attempt.outer_step + 1
-            raise ReplicaBroken(
-                f"whether sync {step} succeeded could not be resolved with the peers within {timeout_s:g} s"
-            )
-        outcome = CommitOutcome.COMMITTED if resolution is Resolution.COMMIT else CommitOutcome.ABORTED
-        if outcome is CommitOutcome.COMMITTED:
-            self._on_fault_point("commit")
+            outcome = self._await_votes(attempt, None).outcome if attempt.participants else Outcome.ABORTED
+            return CommitResult(outcome=outcome, is_left_out=True, reason="it was left out of the average")
+        state_hash = combine([rank.rank_hash for rank in ranks])
+        outcome, common_hash = self._await_votes(attempt, state_hash)
+        if outcome is Outcome.COMMITTED:
+            self._hooks.on_fault_point("commit")
+            return CommitResult(outcome=outcome, state_hash=state_hash)
         return CommitResult(
             outcome=outcome,
-            candidate_hash=candidate_hash,
-            voted=True,
-            reason="the vote broke off, and no replica had seen it pass",
-            doubt=resolution.value,
-            doubt_s=runtime.monotonic() - began,
+            state_hash=state_hash,
+            reason=str(self._group.errored() or _REASONS[outcome]),
+            is_in_minority=outcome is Outcome.MISMATCH and state_hash != common_hash,
         )
 
-    def _wait(self, seconds: float) -> None:
-        """Pause between two polls on rank 0. The broadcast keeps the other ranks waiting."""
-        self._replica_group.broadcast_int(_NOT_YET)
-        self._on_wait()
-        self._pause.wait(seconds)
+    def confirm(self, commit: CommitId) -> bool:
+        """Return whether this replica may take the copy of a commit that has arrived. If so, it must.
 
-    def _record(self, attempt_id: str | None, record: Callable[[AttemptLog, str], None]) -> None:
-        """Write to the attempt log on rank 0. Only participants have an ``attempt_id`` there."""
-        if attempt_id is not None and self._replica_group.rank == 0:
-            record(self._attempt_log, attempt_id)
+        Its donors may have died since, and the others gone on from an earlier commit.
+        """
+        question = _Question(self._held, "/confirm", lambda epoch: Holding(self._held.member, epoch, commit))
+        return self._await(question, commit).outcome is Outcome.COMMITTED
+
+    def _await_votes(self, attempt: AttemptResult, state_hash: int | None) -> Verdict:
+        began = runtime.monotonic()
+        participants, gives_up = [Member(report.slot, report.incarnation) for report in attempt.participants], False
+
+        def ask(epoch: Epoch) -> Vote:
+            nonlocal gives_up
+            waited_s, is_dead = runtime.monotonic() - began, self._held.registry.membership.is_dead
+            gives_up |= self._group.errored() is not None or waited_s > self._config.timeout_s
+            gives_up |= waited_s > _POLL_S and any(is_dead(*member) for member in participants)
+            return self._make_vote(attempt, epoch, state_hash, gives_up=gives_up)
+
+        question = _Question(self._held, "/vote", ask)
+        try:
+            verdict = self._await(question, None if state_hash is None else attempt.commit)
+        except BaseException:
+            # The registry must not count on a replica that leaves without its answer.
+            self._give_up(attempt)
+            self._held.report()
+            raise
+        if question.was_repeated and state_hash is not None and verdict.outcome is not Outcome.STALE:
+            outcome = "commit" if verdict.outcome is Outcome.COMMITTED else "abort"
+            self._sync_events.on_doubt_resolved(attempt.outer_step + 1, outcome, runtime.monotonic() - began)
+        return verdict
+
+    def _await(self, question: _Question, takes: CommitId | None) -> Verdict:
+        group, deadline = self._replica_group, runtime.monotonic() + self._config.quorum_timeout_s
+        self.is_waiting = group.rank == 0
+        try:
+            while True:
+                verdict = question.poll(takes) if group.rank == 0 else _UNDECIDED
+                outcome, state_hash, is_overdue = group.broadcast([*verdict, runtime.monotonic() > deadline]).wait()
+                if outcome != Outcome.UNDECIDED:
+                    break
+                if is_overdue:
+                    raise SyncFailed("the sync coordinator did not answer within diloco.quorum_timeout_s")
+                self._sync_events.on_wait("the commit", lambda: "a replica or the sync coordinator is silent")
+                self._hooks.on_wait()
+        finally:
+            self.is_waiting = False
+            self._sync_events.on_wait_ended()
+        if outcome == Outcome.COMMITTED and takes is not None and group.rank != 0:
+            self._held.commit = takes
+        return Verdict(Outcome(outcome), state_hash)
+
+    def _give_up(self, attempt: AttemptResult) -> None:
+        """End the wait of the other participants, without waiting for an answer."""
+        if self._replica_group.rank == 0 and attempt.is_participant:
+            self._held.registry.send("/vote", self._make_vote(attempt, self._held.epoch, None, gives_up=True)._asdict())
+
+    def _make_vote(self, attempt: AttemptResult, epoch: Epoch, state_hash: int | None, *, gives_up: bool) -> Vote:
+        parent = attempt.parent if state_hash is None else self._held.commit
+        assert parent is not None, "a participant has a state"
+        return Vote(self._held.member, epoch, attempt.commit, parent, len(attempt.participants), state_hash, gives_up)
 
 
 def _fingerprint(attempt: AttemptResult) -> int:

@@ -5,32 +5,34 @@ Both ways of averaging use them. A run that changes from gradients to DiLoCo kee
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
+from elastic_train import runtime
 from elastic_train.config import DilocoConfig
-from elastic_train.diloco.common.commit import CommitProtocol
+from elastic_train.diloco.common.commit import Committer, HeldCommit
+from elastic_train.diloco.common.grace import GraceTimer
 from elastic_train.diloco.common.group_planner import GroupPlanner
-from elastic_train.diloco.common.in_doubt import AttemptLog
+from elastic_train.diloco.common.link_probe import LinkProbe
 from elastic_train.diloco.common.peer_collectives import PeerGroup
 from elastic_train.diloco.common.peer_endpoint import PeerEndpoint
 from elastic_train.diloco.common.peers import Peers
-from elastic_train.diloco.common.quorum import QuorumNumbering, QuorumRequest
+from elastic_train.diloco.common.quorum import QuorumNumbering, QuorumRequest, name_replicas
 from elastic_train.diloco.common.settings import EngineSettings
-from elastic_train.diloco.engine import LoopHooks, SyncListener
+from elastic_train.diloco.engine import LoopHooks, SyncFailed, SyncListener
 from elastic_train.diloco.frozen import FrozenParameters
-from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
 from elastic_train.exchange.reconfigurable_group import Group
-from elastic_train.lighthouse.members import JoinStage
-from elastic_train.lighthouse.registry_client import RegistryClient
+from elastic_train.lighthouse.members import JoinStage, LinkReport, WaitReport
 from elastic_train.peer_ckpt.client import PeerClient
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 
-_DEATH_DETECTION_S = 15.0
-"""The longest time from the death of a process until its peers detect it."""
+_POLL_S = 0.1
+_CUT_OFF_POLL_S = 0.5
+_WAIT, _GO, _STOP, _GIVE_UP = range(4)
 
 
 class Connections:
-    """The membership of one rank, its groups, its server, and the vote. All ranks call each method together."""
+    """The membership of one rank, its groups, its server, and its commits. All ranks call each method together."""
 
     def __init__(
         self,
@@ -39,122 +41,188 @@ class Connections:
         config: DilocoConfig,
         replica_group: ReplicaGroup,
         group: Group,
-        make_quorum_request: Callable[[], QuorumRequest],
+        request: QuorumRequest,
+        held: HeldCommit,
+        group_planner: GroupPlanner,
         hooks: LoopHooks,
         sync_events: SyncListener,
         pin_memory: bool = False,
         memory: SharedMemory | None = None,
-        registry: RegistryClient | None = None,
-        group_planner: GroupPlanner | None = None,
         frozen: FrozenParameters | None = None,
     ) -> None:
         """
         Args:
-            group: the reconfigurable group that ``make_quorum_request``'s manager configures.
-            make_quorum_request: creates the manager. From then on the replica sends heartbeats, and peers wait for it.
+            group: the reconfigurable group that ``request`` sets up, and that ``group_planner`` prepares.
             pin_memory: page-lock the buffers of exchanges that lie on the host.
             memory: holds DiLoCo's fragments and snapshots for the next incarnation. None: use ordinary memory.
-            registry: this rank's client of ``settings.registry``; None: make one.
-            group_planner: prepares ``group``'s next set-ups, for a joiner since before its state; None: make one.
             frozen: which the rank's server offers to peers that hold others.
         """
         self.settings = settings
         self.config = config
         self.replica_group = replica_group
         self.group = group
+        self.request = request
+        self.held = held
+        self.group_planner = group_planner
         self.sync_events = sync_events
         self.memory = memory
         self.frozen = frozen or FrozenParameters()
         self.numbering = QuorumNumbering(settings.quorums_before)
+        self.is_member = False
         self._hooks = hooks
-        self._make_quorum_request = make_quorum_request
-        self._request: QuorumRequest | None = None
-        registry = registry or RegistryClient(settings.registry, settings.token, tls=settings.tls)
-        self.group_planner = group_planner or GroupPlanner(
-            group.prepared,
-            registry,
-            member=settings.member,
-            rank=replica_group.rank,
-            host=settings.host,
-            is_enabled=config.prepare_groups,
-        )
-        attempt_log = AttemptLog()
+        registry, member, rank = held.registry, settings.member, replica_group.rank
         self.peers = Peers(
             settings.slot,
-            replica_group.rank,
+            rank,
             registry,
             PeerClient(settings.token, channel_device=settings.channel_device, tls=settings.tls),
             transfers=settings.transfers,
             incarnation=settings.incarnation,
             host=settings.host,
         )
-        self.endpoint = PeerEndpoint(settings, replica_group, registry, attempt_log, sync_events, memory)
+        self.endpoint = PeerEndpoint(settings, replica_group, registry, sync_events, memory)
         self.endpoint.server.constant = self.frozen.served
         self.peer_group = PeerGroup(group, pin_memory=pin_memory, on_operation=hooks.on_alive)
-        self.protocol = CommitProtocol(
-            slot=settings.slot,
-            replica_group=replica_group,
-            peer_group=self.peer_group,
-            attempt_log=attempt_log,
-            peers=self.peers,
-            on_fault_point=hooks.on_fault_point,
-            on_wait=hooks.on_wait,
-            doubt_timeout_s=max(2 * config.timeout_s, settings.watchdog_s + _DEATH_DETECTION_S),
+        self.committer = Committer(
+            held, config=config, replica_group=replica_group, group=group, hooks=hooks, sync_events=sync_events
+        )
+        self.grace = GraceTimer(
+            config.grace_s,
+            request,
+            self.peer_group,
+            awaits_verdict=lambda: self.committer.is_waiting,
+            report=lambda waited_s: registry.report_wait(WaitReport(member, rank, waited_s)),
+        )
+        self._link_probe = LinkProbe(
+            lambda slot: self.peers.reaches(slot, config.connect_timeout_s / 2),
+            lambda unreached: registry.report_links(LinkReport(member, rank, unreached)),
         )
 
-    @property
-    def is_member(self) -> bool:
-        return self._request is not None
-
-    @property
-    def request(self) -> QuorumRequest:
-        assert self._request is not None, "the rank is a member from open_membership on"
-        return self._request
-
-    def register(self) -> None:
-        """Register the addresses of the replica's servers. Raises RegistryUnreachable."""
-        self.endpoint.register_within(self.config.quorum_timeout_s, self._hooks.on_wait)
+    # -- the membership ------------------------------------------------------------------------------------------------
 
     def begin_join(self) -> None:
         """Register as a joiner. One that was late at the cold start stops being a member, so that no peer waits."""
         self.close_membership(JoinStage.BUILDING)
-        self.register()
+        self._register()
 
     def await_group(self) -> None:
         """Wait for a joiner's prepared group. A quorum that included it earlier would set one up inside the sync."""
         self.group_planner.await_group(self.replica_group, self.config.timeout_s, self._hooks.on_wait)
 
     def open_membership(self) -> None:
-        """Become a member at the Lighthouse, unless this rank is one."""
-        if self._request is None:
-            self._request = self._make_quorum_request()
-            self.group_planner.enter(JoinStage.ANNOUNCED)
+        """Become a member, unless this rank is one. From then on its peers wait for it, if it has the last commit."""
+        if self.is_member:
+            return
+        self._register()
+        self._wait_while_cut_off()
+        deadline = runtime.monotonic() + self.config.quorum_timeout_s
+        while not self.replica_group.broadcast_bool(self.request.open()):
+            self.sync_events.on_wait("the Lighthouse", lambda: f"{self.settings.lighthouse} does not answer")
+            self._hooks.on_wait()
+            self._check_deadline(deadline, "the sync coordinator did not answer")
+        self.sync_events.on_wait_ended()
+        self.is_member = True
+        self.endpoint.set_progress(is_member=True)
+        self.group_planner.enter(JoinStage.ANNOUNCED)
+
+    def close_membership(self, stage: JoinStage = JoinStage.ABSENT) -> None:
+        self.group_planner.enter(stage)
+        self.request.close()
+        self.is_member = False
+        self.endpoint.set_progress(is_member=False, at_sync=False)
+
+    def sit_out_if_cut_off(self, suspects: Collection[int]) -> bool:
+        """Probe the links to these slots. If the run goes on without this replica, wait for them, and return True."""
+        self._link_probe.probe(set(suspects) - {self.settings.slot})
+        self.replica_group.barrier()
+        if has_waited := self._wait_while_cut_off():
+            self.open_membership()
+        return has_waited
+
+    def leave(self) -> None:
+        """End the membership for good. The server goes on serving the state."""
+        self.close_membership()
+        self.endpoint.set_progress(left=True)
+
+    def close(self) -> None:
+        self.close_membership()
+        for part in (self.endpoint, self.group_planner, self.grace, self._link_probe):
+            part.close()
+
+    # -- a quorum ------------------------------------------------------------------------------------------------------
 
     def request_quorum(self, outer_step: int) -> None:
         """Request a quorum without waiting, unless a request is pending."""
         self.group_planner.on_sync_started()
         self.request.send(outer_step)
-        self.endpoint.set_at_sync(True)
+        self.endpoint.set_progress(at_sync=True)
+
+    def await_quorum(self, deadline: float, on_wait: Callable[[], None], is_needless: Callable[[], bool]) -> bool:
+        """Wait until rank 0 has the quorum. Return False instead once ``is_needless`` holds there.
+
+        Raises:
+            SyncFailed: neither came before ``deadline``, on the monotonic clock.
+        """
+        while True:
+            decision = _WAIT
+            if self.replica_group.rank == 0 and self.request.wait(_POLL_S):
+                decision = _GO
+            elif self.replica_group.rank == 0:
+                decision = _GIVE_UP if runtime.monotonic() > deadline else _STOP if is_needless() else _WAIT
+            decision = self.replica_group.broadcast_int(decision)
+            if decision == _GIVE_UP:
+                raise SyncFailed("the replicas did not meet within diloco.quorum_timeout_s")
+            if decision != _WAIT:
+                return decision == _GO
+            on_wait()
+
+    def await_own_group(self) -> None:
+        """Wait until this rank has the quorum that rank 0 has."""
+        if not self.request.wait(self.config.timeout_s):
+            raise ReplicaBroken("rank 0 of this replica was admitted to the sync, but this rank was not")
+
+    def keep_group(self) -> bool:
+        """After a commit, offer its group to the next quorum. Return False if it is of no use on some rank."""
+        if is_intact := self.replica_group.all(self.group.errored() is None and not self.group.is_worn):
+            self.request.keep_group()
+        return is_intact
+
+    # -- the state -----------------------------------------------------------------------------------------------------
+
+    def drop_state(self) -> None:
+        """Give up the state, so that neither the controller nor the registry counts on it."""
+        self._hooks.drop_state()
+        self.held.drop()
+        self.endpoint.set_state(None, 0)
 
     def extend_retired(self, retired: tuple[int, ...], common_count: int) -> tuple[int, ...]:
         """Return ``retired`` and the further slots among the first ``common_count``, which every member knows."""
         is_root, new = self.replica_group.rank == 0, range(len(retired), common_count)
         return (*retired, *(self.replica_group.broadcast_int(self.peers.retired[i] if is_root else 0) for i in new))
 
-    def close_membership(self, stage: JoinStage = JoinStage.ABSENT) -> None:
-        self.group_planner.enter(stage)
-        if self._request is not None:
-            if self._request.pending:
-                self._request.abandon(self.group.abort)
-            self._request.shutdown()
-            self._request = None
+    def _register(self) -> None:
+        self.endpoint.register_within(self.config.quorum_timeout_s, self._hooks.on_wait)
 
-    def leave(self) -> None:
-        """End the membership for good. The server goes on serving the state."""
-        self.close_membership()
-        self.endpoint.leave()
+    def _wait_while_cut_off(self) -> bool:
+        """Stay out of the quorums while the registry says so. Return whether it did."""
+        deadline, rounds = runtime.monotonic() + self.config.quorum_timeout_s, 0
+        slots: tuple[int, ...] = ()
+        while True:
+            answer = self.held.registry.fetch_cut_off(self.settings.member) if self.replica_group.rank == 0 else None
+            slots = slots if answer is None else answer
+            if not self.replica_group.broadcast_bool(bool(slots)):
+                self.sync_events.on_wait_ended()
+                return rounds > 0
+            self.close_membership()
+            rounds += 1
+            # The first answer may rest on the reports of only some replicas.
+            if rounds == 2:
+                self.sync_events.on_link_broken({slot: self.peers.host_of(slot) for slot in slots})
+            self.sync_events.on_wait("a broken link", lambda: f"it has no link with {name_replicas(slots)}")  # noqa: B023
+            self._hooks.on_quorum_wait()
+            self._check_deadline(deadline, "the link to another replica did not return")
+            runtime.Event().wait(_CUT_OFF_POLL_S)
 
-    def close(self) -> None:
-        self.endpoint.close()
-        self.close_membership()
-        self.group_planner.close()
+    def _check_deadline(self, deadline: float, failure: str) -> None:
+        if self.replica_group.any(runtime.monotonic() > deadline):
+            raise SyncFailed(f"{failure} within diloco.quorum_timeout_s")

@@ -4,7 +4,7 @@ Replicas report their stage to the registry. The *planner*, the lowest slot that
 likely quorum, with a store of its own. Every rank connects to the plans that name it, and closes a group when its plan
 goes. Closing the store ends a set-up that still waits, and leaves no key behind.
 
-Nothing here decides which group a sync uses. Its members do that (``quorum.await_members``), so a wrong prediction, a
+Nothing here decides which group a sync uses. Its members do that (``quorum``), so a wrong prediction, a
 stale report or two planners at once can cost time, but cannot split a quorum.
 
 The set-up stays inside the sync for the first sync, for a retry, after a death just before the sync, and for a quorum
@@ -20,11 +20,10 @@ from typing import NamedTuple
 from torch.distributed import TCPStore
 
 from elastic_train import runtime
-from elastic_train.diloco.common.quorum import replica_name
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.exchange.prepared_groups import PreparedGroups, PreparedState
 from elastic_train.exchange.store import open_store
-from elastic_train.lighthouse.members import GroupPlan, JoinStage, Member, Readiness
+from elastic_train.lighthouse.members import GroupPlan, JoinStage, Member, Readiness, replica_name
 from elastic_train.lighthouse.registry_client import RegistryClient
 
 logger = logging.getLogger(__name__)
@@ -129,7 +128,7 @@ class GroupPlanner:
         self._lock = runtime.Lock()
         self._changed = runtime.Event()
         self._thread = runtime.Thread(target=self._run, name="next_groups", daemon=True)
-        registry.state.on_change = self._on_bulletin
+        registry.state.listeners.append(self._on_bulletin)
         self._thread.start()
 
     def enter(self, stage: JoinStage) -> None:

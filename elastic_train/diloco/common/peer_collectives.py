@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 
 import torch
 
+from elastic_train import runtime
 from elastic_train.exchange.communicator import Collective, ExchangeError, Operation
 from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.peer_ckpt.shared_memory import HUGE_PAGE, private_huge_pages
@@ -36,6 +37,10 @@ class PeerGroup:
         self.names: tuple[str, ...] = ()
         self.operations = 0
         """Operations started so far. It rises while a sync makes progress."""
+        self.is_busy = False
+        """Whether an operation is running."""
+        self.completed_at = 0.0
+        """The monotonic time at which the last one has completed."""
         self._group = group
         self._on_operation = on_operation
         self._buffers: dict[str, torch.Tensor] = {}
@@ -96,9 +101,13 @@ class PeerGroup:
         """Run an operation. Count ``size`` bytes as sent, less this rank's own share."""
         self.operations += 1
         self._on_operation()
+        self.is_busy = True
         try:
             self._group.start(operation, metadata=metadata).wait()
         except ExchangeError:
             self._buffers = {}
             raise
+        finally:
+            self.is_busy = False
+        self.completed_at = runtime.monotonic()
         self._bytes += size * (self.world - 1) // self.world

@@ -6,11 +6,10 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from elastic_train import runtime
-from elastic_train.diloco.common.in_doubt import AttemptLog, AttemptReply
 from elastic_train.diloco.common.settings import EngineSettings
 from elastic_train.diloco.engine import SyncListener
 from elastic_train.diloco.replica_group import ReplicaGroup
-from elastic_train.lighthouse.members import ReplicaProgress
+from elastic_train.lighthouse.members import CommitId, ReplicaProgress, StateReport
 from elastic_train.lighthouse.registry_client import RegistryClient, RegistryUnreachable
 from elastic_train.peer_ckpt.channel import Channels
 from elastic_train.peer_ckpt.server import PeerServer
@@ -31,41 +30,6 @@ class ExpectedSync(NamedTuple):
     """Seconds of its inner step; 0 if unknown."""
 
 
-class _StateId(NamedTuple):
-    """The state that a replica holds. One value, since the server's threads read it while it changes."""
-
-    outer_step: int
-    state_hash: int
-
-
-def status_of(
-    *,
-    slot: int,
-    incarnation: int,
-    outer_step: int,
-    state_hash: int,
-    left: bool,
-    at_sync: bool,
-    reply: AttemptReply,
-    loading: int = NO_STATE,
-) -> Mapping[str, Any]:
-    """Return the status response that ``Peers`` reads.
-
-    A negative outer step means no state. A replica that has left still serves its state, but commits nothing.
-    ``loading`` is the outer step of a state that is on its way to the replica.
-    """
-    return {
-        "slot": slot,
-        "incarnation": incarnation,
-        "outer_step": outer_step,
-        "state_hash": state_hash,
-        "loading": loading,
-        "left": left,
-        "at_sync": at_sync,
-        **reply.as_mapping(),
-    }
-
-
 class PeerEndpoint:
     """One rank's server. Rank 0 serves the replica's status, and each rank serves its shard of the state."""
 
@@ -74,7 +38,6 @@ class PeerEndpoint:
         settings: EngineSettings,
         replica_group: ReplicaGroup,
         registry: RegistryClient,
-        attempt_log: AttemptLog,
         sync_events: SyncListener,
         memory: SharedMemory | None = None,
     ) -> None:
@@ -85,18 +48,11 @@ class PeerEndpoint:
         self._settings = settings
         self._replica_group = replica_group
         self._registry = registry
-        self._attempt_log = attempt_log
         self._sync_events = sync_events
-        self._state_id = _StateId(NO_STATE, 0)
-        self.loading = NO_STATE
-        """The outer step that is on its way here. Its donor may die after the last byte, so a guard must know of it."""
-        self._left = False
-        self._at_sync = False
-        self._voters = 0
+        self._progress = self._reported = ReplicaProgress(settings.incarnation, NO_STATE, at_sync=False, left=False)
+        self._state_hash = 0
         self._expected_sync = ExpectedSync(0.0, 0.0)
-        self._progress: ReplicaProgress | None = None
-        """The last that was sent to the registry."""
-        self._notifying = runtime.Lock()
+        self._is_registered = False
         self.server = PeerServer(
             settings.host,
             settings.token,
@@ -108,106 +64,65 @@ class PeerEndpoint:
             tls=settings.tls,
         )
 
-    def register(self) -> bool:
-        """Register the addresses of all ranks under the slot. Every rank must call this.
-
-        Returns:
-            False if the registry does not answer.
+    def register_within(self, timeout_s: float, on_wait: Callable[[], None]) -> None:
+        """Register the addresses of all ranks under the slot, unless that is done. Every rank must call this.
 
         Raises:
+            RegistryUnreachable: the registry does not answer in time.
             RegistrationRefused: on rank 0, this incarnation is known to have ended.
         """
-        # Ranks may be on several hosts.
-        addresses = self._replica_group.gather_texts(self.server.address)
-        registered = False
-        if self._replica_group.rank == 0:
-            registered = self._registry.register(self._settings.slot, self._settings.incarnation, addresses)
-        return self._replica_group.broadcast_bool(registered)
+        group, deadline = self._replica_group, runtime.monotonic() + timeout_s
+        while not self._is_registered:
+            # Ranks may be on several hosts.
+            addresses = group.gather_texts(self.server.address)
+            has_registered = group.rank == 0 and self._registry.register(*self._settings.member, addresses)
+            self._is_registered = group.broadcast_bool(has_registered)
+            if not self._is_registered:
+                on_wait()
+                if group.any(runtime.monotonic() > deadline):
+                    raise RegistryUnreachable("the sync coordinator did not answer within diloco.quorum_timeout_s")
+                runtime.Event().wait(_RETRY_S)
 
-    def register_within(self, timeout_s: float, on_wait: Callable[[], None]) -> None:
-        """As ``register``, but retry while the registry is down. Raises RegistryUnreachable."""
-        deadline, pause = runtime.monotonic() + timeout_s, runtime.Event()
-        while not self.register():
-            on_wait()
-            if self._replica_group.any(runtime.monotonic() > deadline):
-                raise RegistryUnreachable("the sync coordinator did not answer within diloco.quorum_timeout_s")
-            pause.wait(_RETRY_S)
-
-    def set_state(self, outer_step: int, state_hash: int, *, tells_registry: bool = True) -> None:
-        """Set the state that status responses report. Before the first call they report none.
+    def set_state(self, commit: CommitId | None, state_hash: int, *, tells_registry: bool = True) -> None:
+        """Set the state that this replica has. Before the first call it has none.
 
         Args:
             tells_registry: False: it learns of the state with the next report. It pushes each to every replica.
         """
-        self._state_id, self.loading = _StateId(outer_step, state_hash), NO_STATE
+        outer_step, quorum = commit or (NO_STATE, 0)
+        self._state_hash, self._progress = state_hash, self._progress._replace(outer_step=outer_step, quorum=quorum)
         if tells_registry:
-            self._report_progress()
+            self.set_progress()
 
-    def set_at_sync(self, at_sync: bool) -> None:
-        """Set whether the replica has requested a quorum since its last commit."""
-        self._at_sync = at_sync
-        self._report_progress()
-
-    def set_voters(self, voters: int) -> None:
-        """Set ``ReplicaProgress.voters`` for the next report."""
-        self._voters = voters
+    def set_progress(self, **flags: Any) -> None:
+        """Change flags of the ``ReplicaProgress``, and report it."""
+        self._progress = self._progress._replace(**flags)
+        if self._replica_group.rank == 0 and self._progress != self._reported:
+            self._reported = self._progress
+            self._registry.report_progress(self._settings.slot, self._progress)
 
     def expect_sync(self, steps: int, step_s: float) -> None:
         """Tell peers that the replica will reach its next sync after ``steps`` inner steps of ``step_s`` each."""
         self._expected_sync = ExpectedSync(runtime.monotonic() + steps * step_s, step_s)
 
     def report_snapshot(self, header: Mapping[str, Any]) -> None:
-        """Notify the registry that all ranks serve this state, or are about to. Runs in a background thread.
-
-        Skip the notification while the previous one is unanswered.
-        """
-        if self._replica_group.rank != 0 or not self._notifying.acquire(blocking=False):
-            return
-        try:
+        """Notify the registry that all ranks serve this state, or are about to. Runs in a background thread."""
+        if self._replica_group.rank == 0:
+            commit, host = CommitId(*header["commit"]), self._settings.host
             self._registry.report_state(
-                self._settings.slot,
-                self._settings.incarnation,
-                outer_step=header["outer_step"],
-                state_hash=header["state_hash"],
-                host=self._settings.host,
-                load=self.server.load,
+                StateReport(*self._settings.member, commit, header["state_hash"], host, self.server.load)
             )
-        finally:
-            self._notifying.release()
-
-    def leave(self) -> None:
-        """Mark this replica as left. Peers stop waiting for it, but can still fetch its state."""
-        self._left = True
-        self._report_progress()
 
     def close(self) -> None:
         self.server.close()
 
-    def _report_progress(self) -> None:
-        progress = ReplicaProgress(
-            self._settings.incarnation, self._state_id.outer_step, self._at_sync, self._left, self._voters
-        )
-        if self._replica_group.rank == 0 and progress != self._progress:
-            self._progress = progress
-            self._registry.report_progress(self._settings.slot, progress)
-
-    def _answer_status(self, attempt: str, dead: frozenset[int]) -> Mapping[str, Any]:
+    def _answer_status(self, *_: object) -> Mapping[str, Any]:
         """Called in a thread of the server."""
-        # In this order: a state that has just arrived must show in one of the two.
-        loading, (outer_step, state_hash) = self.loading, self._state_id
         sync_at, step_s = self._expected_sync
-        status = status_of(
-            slot=self._settings.slot,
-            incarnation=self._settings.incarnation,
-            outer_step=outer_step,
-            state_hash=state_hash,
-            left=self._left,
-            at_sync=self._at_sync,
-            reply=self._attempt_log.answer(attempt, dead),
-            loading=loading,
-        )
         return {
-            **status,
+            "slot": self._settings.slot,
+            **self._progress._asdict(),
+            "state_hash": self._state_hash,
             "sync_in_us": round(max(0.0, sync_at - runtime.monotonic()) * 1e6),
             "step_us": round(step_s * 1e6),
         }

@@ -1,54 +1,28 @@
-"""Requests between peers outside a quorum: for their outer step, the outcome of an attempt, or their state.
+"""What a rank knows of its peers outside a quorum, and its transfers from them. ``PeerEndpoint`` is the other side.
 
-``Peers`` sends the requests, and ``PeerEndpoint`` serves them. A search asks only a few peers, those that the
-registry's reports suggest. Their own answers decide, so a stale report can delay a search but not mislead it.
+The registry names the donors, and pushes each replica's progress. That may be stale, so it only tells when to look.
 """
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import islice
 from typing import NamedTuple
+from urllib.parse import urlsplit
 
 from elastic_train import runtime
-from elastic_train.diloco.common.in_doubt import AttemptReply
+from elastic_train.diloco.common.quorum import name_replicas
 from elastic_train.diloco.common.settings import TransferSettings
-from elastic_train.diloco.int_record import IntRecord
-from elastic_train.lighthouse.grace_window import newest_voters
-from elastic_train.lighthouse.members import Member, PeerEntry, ReplicaProgress
+from elastic_train.lighthouse.members import Member, ReplicaProgress
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.peer_ckpt.client import Destination, Donor, Fetched, PeerClient, TransferFailed
 
-logger = logging.getLogger(__name__)
-
 MAX_DONORS = 8
-_STATUS_TIMEOUT_S = 5.0
 _MAX_QUERIED = 4
-"""Peers that one search asks, however many there are. Callers repeat a search until it succeeds."""
+"""Peers that are asked for the time of their sync, however many there are."""
 
 Progress = Callable[[int, int, Mapping[int, int]], None]
 """Called with the bytes that this rank has received, the total to receive, and the bytes from each slot."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class PeerState(IntRecord):
-    """A peer and its state, as its rank 0 reports it."""
-
-    slot: int
-    incarnation: int
-    outer_step: int
-    state_hash: int
-    """Over all its ranks, signed 64 bit."""
-
-    @property
-    def member(self) -> Member:
-        return Member(self.slot, self.incarnation)
-
-
-NO_PEER = PeerState(slot=0, incarnation=0, outer_step=-1, state_hash=0)
-"""The placeholder for "no peer" in a broadcast."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,11 +34,6 @@ class DonorOffer:
     """Over all ranks of a replica, signed 64 bit."""
     donors: tuple[Member, ...]
     """The best first, at most ``MAX_DONORS``."""
-
-    @classmethod
-    def of(cls, state: PeerState) -> DonorOffer:
-        """Return an offer with that peer as the only donor."""
-        return cls(outer_step=state.outer_step, state_hash=state.state_hash, donors=(state.member,))
 
     @property
     def slots(self) -> list[int]:
@@ -121,163 +90,73 @@ class Peers:
         self._client = client
         self._transfers = transfers or TransferSettings()
 
-    def find_newest(self, at_least: int, among: Collection[int] | None = None) -> PeerState | None:
-        """Return the newest peer from outer step ``at_least`` on, optionally one of the slots ``among``.
-
-        The next slot after this one wins a tie, which spreads concurrent joiners over the peers.
-        """
-        states = self._newest_peers(at_least, among, (), 1)
-        return states[0] if states else None
-
-    def find_donors(
-        self, at_least: int, among: Collection[int] | None = None, avoid: Collection[Member] = ()
-    ) -> DonorOffer | None:
-        """Return donors of the newest state from outer step ``at_least`` on, optionally of the slots ``among``.
-
-        The registry chooses them, because it tracks their load. If it is down or has none, query the peers directly.
-
-        Args:
-            avoid: donors that have failed. If there are any, offer one donor at a time, so that corrupt data is not
-                blamed on the others.
-        """
-        count = 1 if avoid else self._transfers.donors
-        return self._offer_from_registry(at_least, None, among, avoid, count) or self._offer_from_peers(
-            at_least, among, avoid, count
-        )
-
-    def may_commit_elsewhere(
-        self, present: Collection[int], members: Collection[Member], outer_step: int, *, only_members: bool = False
-    ) -> int | None:
-        """Return the slot of a replica outside ``present`` that may commit after ``outer_step``, or hold such a commit.
-
-        That is each of ``members`` and of the registered replicas, unless it is known to be dead, or answers that it
-        neither has a state nor loads a later one, or has left without a later one. Silence proves nothing.
-        """
-        if only_members and all(slot in present for slot, _ in members):
-            return None
-        # Read registrations and deaths at once. Between two reads, a joiner could register and fetch a commit, and its
-        # donor die. The donor would then count as dead while the joiner, which holds that commit, is still unknown.
-        membership = self._registry.fetch_membership()
-        registered = (Member(slot, entry.incarnation) for slot, entry in membership.peers.items() if not only_members)
-        for slot, incarnation in sorted({*members, *registered}):
-            if slot in present or membership.is_dead(slot, incarnation):
-                continue
-            entry = membership.peers.get(slot)
-            status = self._client.replica_status(entry.addresses[0], timeout_s=_STATUS_TIMEOUT_S) if entry else None
-            if status is None or status["incarnation"] != incarnation:
-                return slot
-            # With any state it could commit in another quorum. Once it has left, only a commit that it holds matters.
-            if status["outer_step"] > (outer_step if status["left"] else -1):
-                return slot
-            # It has no state yet, but a later commit may have reached it just before the donor died.
-            if not status["left"] and status["loading"] > outer_step:
-                return slot
-        return None
-
-    def fetch_progress(self) -> Mapping[int, ReplicaProgress]:
-        """Return the progress that the replicas have reported; none if the registry does not answer."""
-        return self._registry.state.progress if self._registry.refresh() else {}
+    @property
+    def progress(self) -> Mapping[int, ReplicaProgress]:
+        """By slot, the last report of each living peer. Like the next four, it sends no request."""
+        return {slot: report for slot, report in self._registry.state.progress.items() if slot != self.slot}
 
     def has_reached(self, at_least: int, among: Collection[int] | None = None) -> bool:
-        """Return whether a living peer, optionally of the slots ``among``, has reported that outer step or a later one.
-
-        It sends no request.
-        """
+        """Return whether a peer, optionally of the slots ``among``, has that outer step or a later one."""
         return any(
-            progress.outer_step >= at_least and slot != self.slot and (among is None or slot in among)
-            for slot, progress in self._registry.state.progress.items()
+            report.outer_step >= at_least and (among is None or slot in among) for slot, report in self.progress.items()
         )
 
     def awaits_quorum_outside(self, members: Collection[Member]) -> bool:
-        """Return whether a replica other than ``members`` has reported a request for a quorum; sends no request."""
+        """Return whether a peer other than ``members`` has requested a quorum."""
         return any(
-            progress.at_sync and not progress.left and Member(slot, progress.incarnation) not in members
-            for slot, progress in self._registry.state.progress.items()
+            report.at_sync and Member(slot, report.incarnation) not in members for slot, report in self.progress.items()
         )
 
-    def have_deserted(self, members: Collection[Member]) -> bool:
-        """Return whether the last commit had other ``members``, of which none trains on; sends no request."""
-        if all(slot == self.slot for slot, _ in members):
-            return False
-        progress_by_slot = self._registry.state.progress
-        # This replica's own report sets the newest outer step too, but must not count.
-        own = [progress_by_slot[self.slot]._replace(voters=0)] if self.slot in progress_by_slot else []
-        return not newest_voters(
-            [*own, *(progress for slot, progress in progress_by_slot.items() if slot != self.slot)]
-        )
+    def explain_wait(self, outer_step: int | None = None) -> str:
+        """Return why a quorum has not formed yet, for the log. ``outer_step``: its own, if peers can get ahead."""
+        if outer_step is not None and self.has_reached(outer_step + 1):
+            return "they have synced without it"
+        if slots := [slot for slot, report in self.progress.items() if report.is_member and not report.at_sync]:
+            return f"{name_replicas(slots)} {'have' if len(slots) > 1 else 'has'} not reached the sync"
+        return "a replica or the sync coordinator is silent, or fewer than lighthouse.min_replicas are there"
+
+    def host_of(self, slot: int) -> str:
+        """Return the host of a slot's rank 0; empty if it is not registered."""
+        entry = self._registry.membership.peers.get(slot)
+        return "" if entry is None else urlsplit(entry.addresses[0]).hostname or ""
+
+    def reaches(self, slot: int, timeout_s: float) -> bool:
+        """Return whether the same rank of that slot answers, or the slot is retired."""
+        membership = self._registry.membership
+        if (entry := membership.peers.get(slot)) is None:
+            return slot in membership.retired
+        return self._client.status(entry.addresses[self._rank], timeout_s=timeout_s) is not None
+
+    def fetch_progress(self) -> Mapping[int, ReplicaProgress]:
+        """As ``progress``, with the reports that were not pushed yet."""
+        self._registry.refresh()
+        return self.progress
 
     def fetch_time_to_sync(self, outer_step: int) -> TimeToSync:
         """Return the seconds until a peer at ``outer_step`` reaches its sync, and of its inner step; 0 if unknown."""
         progress_by_slot, entries = self.fetch_progress(), self._registry.membership.peers
-        at_same_step = [
+        slots = [
             slot
-            for slot, progress in progress_by_slot.items()
-            if progress.outer_step == outer_step and not progress.left
+            for slot, report in progress_by_slot.items()
+            if report.outer_step == outer_step and report.is_member and slot in entries
         ]
-        others = [slot for slot in at_same_step if slot != self.slot and slot in entries]
-        # Voters keep to the schedule, and open a grace window.
-        for slot in _sample([slot for slot in others if progress_by_slot[slot].voters] or others, _MAX_QUERIED):
+        for slot in runtime.chance.sample(slots, min(_MAX_QUERIED, len(slots))):
             status = self._client.replica_status(entries[slot].addresses[0]) or {}
             left_us, step_us = status.get("sync_in_us"), status.get("step_us")
             if status.get("outer_step") == outer_step and type(left_us) is type(step_us) is int and step_us:
                 return TimeToSync(left_us / 1e6, step_us / 1e6)
         return TimeToSync(0.0, 0.0)
 
-    def fetch_registered(self) -> list[Member]:
-        """Return the registered replicas, including this one."""
-        return [Member(slot, entry.incarnation) for slot, entry in self._registry.fetch_peers().items()]
-
-    def still_training(self, members: Collection[Member], *, confirm: bool = True) -> list[int]:
-        """Return slots of those members that have not reached their next sync; at least one, if there are any.
+    def find_donors(
+        self, at_least: int, among: Collection[int] | None = None, avoid: Collection[Member] = ()
+    ) -> DonorOffer | None:
+        """Return the registry's donors of the newest state from ``at_least`` on, optionally of the slots ``among``.
 
         Args:
-            confirm: return only members that answer. Otherwise a report to the registry is enough.
+            avoid: donors that have failed. If there are any, offer one donor at a time, so that corrupt data is not
+                blamed on the others.
         """
-        progress_by_slot, entries = self.fetch_progress(), self._registry.membership.peers
-        living = [slot for slot, incarnation in members if slot in entries and entries[slot].incarnation == incarnation]
-        training = [
-            slot
-            for slot in living
-            if slot in progress_by_slot and not (progress_by_slot[slot].at_sync or progress_by_slot[slot].left)
-        ]
-        unreported = [slot for slot in living if slot not in progress_by_slot]
-        slots, doubtful = ([], training + unreported) if confirm else (training, unreported)
-        for slot in _sample(doubtful, _MAX_QUERIED):
-            status = self._client.replica_status(entries[slot].addresses[0])
-            if (
-                status
-                and status["incarnation"] == entries[slot].incarnation
-                and not (status["at_sync"] or status["left"])
-            ):
-                slots.append(slot)
-        return sorted(slots)
-
-    def find_confirming_donor(self, offer: DonorOffer) -> Member | None:
-        """Return a donor that confirms the offer as its current state, or None."""
-        entries = self._registry.fetch_peers()
-        for slot, incarnation in offer.donors:
-            entry = entries.get(slot)
-            if slot == self.slot or entry is None or entry.incarnation != incarnation:
-                continue
-            status = self._client.replica_status(entry.addresses[0], timeout_s=_STATUS_TIMEOUT_S)
-            if status is None or status["incarnation"] != incarnation:
-                continue
-            if (status["outer_step"], status["state_hash"]) == (offer.outer_step, offer.state_hash):
-                return Member(slot, incarnation)
-        return None
-
-    def ask(self, slot: int, incarnation: int, attempt: str, dead: frozenset[int]) -> AttemptReply | None:
-        """Query that incarnation about an attempt. Return None if it does not answer."""
-        if (entry := self._entry(slot, incarnation)) is None:
-            return None
-        status = self._client.replica_status(entry.addresses[0], attempt, dead)
-        if status is None or status["incarnation"] != incarnation:
-            return None
-        try:
-            return AttemptReply.from_mapping(status)
-        except ValueError as error:
-            logger.warning("replica %d sent an invalid reply about attempt %s: %s", slot, attempt, error)
-            return None
+        return self._request_donors(at_least, None, among, avoid, 1 if avoid else self._transfers.donors)
 
     @property
     def retired(self) -> tuple[int, ...]:
@@ -318,15 +197,8 @@ class Peers:
 
         def others(lost: Collection[Donor]) -> list[Donor]:
             avoid = {Member(donor.slot, donor.incarnation) for donor in lost} | set(offer.donors)
-            step, count = offer.outer_step, self._transfers.donors
-            replacement = self._offer_from_registry(step, step, None, avoid, count) or self._offer_from_peers(
-                step, None, avoid, count
-            )
-            same = replacement is not None and (replacement.outer_step, replacement.state_hash) == (
-                step,
-                offer.state_hash,
-            )
-            return self._locate(replacement.donors) if replacement is not None and same else []
+            found = self._request_donors(offer.outer_step, offer.outer_step, None, avoid, self._transfers.donors)
+            return self._locate(found.donors) if found is not None and found.state_hash == offer.state_hash else []
 
         return self._client.fetch(
             donors,
@@ -352,13 +224,6 @@ class Peers:
         if self._rank == 0:
             self._registry.release_donors(self.slot, self._incarnation)
 
-    def _entry(self, slot: int, incarnation: int) -> PeerEntry | None:
-        """Return the registration of that incarnation. The local copy may lack it, so then ask the registry."""
-        entry = self._registry.membership.peers.get(slot)
-        if entry is None or entry.incarnation != incarnation:
-            entry = self._registry.fetch_peers().get(slot)
-        return entry if entry is not None and entry.incarnation == incarnation else None
-
     def _locate(self, members: Sequence[Member]) -> list[Donor]:
         """Return the address of the same rank in each member that is still registered."""
         entries = self._registry.fetch_peers()
@@ -370,7 +235,7 @@ class Peers:
             and self._rank < len(entries[slot].addresses)
         ]
 
-    def _offer_from_registry(
+    def _request_donors(
         self, at_least: int, at_most: int | None, among: Collection[int] | None, avoid: Collection[Member], count: int
     ) -> DonorOffer | None:
         """Return the donors that the registry chooses."""
@@ -391,68 +256,6 @@ class Peers:
             state_hash=answer.state_hash,
             donors=tuple(Member(donor.slot, donor.incarnation) for donor in answer.donors[:count]),
         )
-
-    def _offer_from_peers(
-        self, at_least: int, among: Collection[int] | None, avoid: Collection[Member], count: int
-    ) -> DonorOffer | None:
-        """Find donors by querying the peers."""
-        states = self._newest_peers(at_least, among, avoid, count)
-        if not states:
-            return None
-        first = states[0]
-        same = [state for state in states if state.state_hash == first.state_hash]
-        return DonorOffer(
-            outer_step=first.outer_step,
-            state_hash=first.state_hash,
-            donors=tuple(state.member for state in same[:count]),
-        )
-
-    def _newest_peers(
-        self, at_least: int, among: Collection[int] | None, avoid: Collection[Member], count: int
-    ) -> list[PeerState]:
-        """Return peers at the newest outer step found from ``at_least`` on, starting with the slot after this one.
-
-        Args:
-            count: how many are enough.
-        """
-        progress_by_slot, entries = self.fetch_progress(), self._registry.membership.peers
-        slots = [
-            slot
-            for slot, entry in entries.items()
-            if slot != self.slot and (among is None or slot in among) and Member(slot, entry.incarnation) not in avoid
-        ]
-        steps = {slot: progress_by_slot[slot].outer_step for slot in slots if slot in progress_by_slot}
-        ahead = sorted(
-            (slot for slot, step in steps.items() if step >= at_least),
-            key=lambda slot: (-steps[slot], slot < self.slot, slot),
-        )
-        states = list(islice(self._query_states(entries, ahead[: _MAX_QUERIED + count], at_least), count))
-        others = _sample([slot for slot in slots if slot not in steps], _MAX_QUERIED)
-        if not states:
-            # A peer that is cut off from the registry may be further than its last report.
-            others += _sample([slot for slot, step in steps.items() if step < at_least], 1)
-        states += self._query_states(entries, others, at_least)
-        best = max((state.outer_step for state in states), default=0)
-        newest = [state for state in states if state.outer_step == best]
-        return sorted(newest, key=lambda state: (state.slot <= self.slot, state.slot))
-
-    def _query_states(
-        self, entries: Mapping[int, PeerEntry], slots: Sequence[int], at_least: int
-    ) -> Iterator[PeerState]:
-        """Ask these peers one by one, and yield the states from outer step ``at_least`` on."""
-        for slot in slots:
-            status = self._client.replica_status(entries[slot].addresses[0])
-            if status is not None and status["outer_step"] >= at_least:
-                yield PeerState(
-                    slot=slot,
-                    incarnation=status["incarnation"],
-                    outer_step=status["outer_step"],
-                    state_hash=status["state_hash"],
-                )
-
-
-def _sample(slots: Sequence[int], most: int) -> list[int]:
-    return runtime.chance.sample(slots, min(most, len(slots)))
 
 
 def by_slot(donor_bytes: Mapping[Donor, int]) -> dict[int, int]:

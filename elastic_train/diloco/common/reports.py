@@ -1,6 +1,6 @@
-"""The pure decisions of a sync: the participants, the outliers, the vote's result and the averaging weights.
+"""The pure decisions of a sync: the participants, the outliers and the averaging weights.
 
-Every member receives the same reports and votes in the same order. So each decides locally, with the same result.
+Every member receives the same reports in the same order. So each decides locally, with the same result.
 
 An update has two sizes: its norm, and its largest element. It is an outlier if either exceeds ``OUTLIER_RATIO`` times
 the usual size, which is the largest of three:
@@ -17,7 +17,7 @@ import math
 from collections import Counter
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
-from enum import Enum, IntEnum
+from enum import Enum
 from typing import Literal, NamedTuple, TypeVar
 
 from elastic_train.diloco.int_record import IntRecord
@@ -42,6 +42,8 @@ class MemberReport(IntRecord):
 
     outer_step: int
     """Committed syncs in its anchor."""
+    quorum: int = 0
+    """With ``outer_step``, the ``CommitId`` of that anchor."""
     tokens: int = 0
     """Tokens trained in this interval, for the log."""
     labels: int = 0
@@ -81,8 +83,8 @@ class MemberReport(IntRecord):
     """The last syncs prove little: there are none, or it has trained this interval twice."""
     rereads: bool = False
     """It was fenced as an outlier on some of this data, which may have been the cause."""
-    is_voter: bool = False
-    """As in ``quorum_guard``. With averaged gradients it says only that the state is not a copy of a peer's."""
+    has_committed: bool = False
+    """Its state is from a commit of its own, in which it agreed with its peers', and is not a copy."""
 
 
 class MemberStatus(Enum):
@@ -117,10 +119,9 @@ def classify(reports: Sequence[MemberReport]) -> list[MemberStatus]:
     compatible = [report for report in reports if (report.config_digest, report.layout_digest) == common_digests]
     newest = max(report.outer_step for report in compatible)
     newest_rows = [report for report in compatible if report.outer_step == newest]
-    # A voter has seen its state agree with its peers'.
-    voters = [report for report in newest_rows if report.is_voter] or newest_rows
+    voters = [report for report in newest_rows if report.has_committed] or newest_rows
     # Before the first commit a replica may have begun with a damaged state, which must not win a tie.
-    voters = sorted(voters, key=lambda report: (not (report.finite or report.is_voter), report.slot))
+    voters = sorted(voters, key=lambda report: (not (report.finite or report.has_committed), report.slot))
     state = majority([report.state_hash for report in voters], range(len(voters)))
 
     def status_of(report: MemberReport) -> MemberStatus:
@@ -256,61 +257,6 @@ def majority(values: Sequence[_Value], slots: Sequence[int]) -> _Value:
     counts = Counter(values)
     value, _ = min(zip(values, slots, strict=True), key=lambda opinion: (-counts[opinion[0]], opinion[1]))
     return value
-
-
-class VoteChoice(IntEnum):
-    """A replica's choice. The values are part of the wire format."""
-
-    NO = 0
-    """Its data is not complete on every rank."""
-    YES = 1
-    """All its ranks hold complete data and the candidate."""
-    ABSTAIN = 2
-    """It is no participant, so it needs no candidate."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class Vote(IntRecord):
-    """One replica's vote."""
-
-    choice: VoteChoice
-    candidate: int = 0
-    """Hash of the candidate over all its ranks, a signed 64-bit integer; meaningless unless it votes yes."""
-
-
-class VoteResult(Enum):
-    """The result of a complete vote."""
-
-    PASSED = "passed"
-    REFUSED = "refused"
-    """A participant did not vote yes, or there is no participant."""
-    MISMATCH = "mismatch"
-    """All participants voted yes, but for different candidates."""
-
-
-def count_votes(votes: Sequence[Vote], statuses: Sequence[MemberStatus]) -> VoteResult:
-    """Count the participants' votes. Both sequences list the members in the same order.
-
-    Raises:
-        ValueError: sequences of different lengths.
-    """
-    counted = [vote for vote, status in zip(votes, statuses, strict=True) if status is MemberStatus.OK]
-    if not counted or any(vote.choice is not VoteChoice.YES for vote in counted):
-        return VoteResult.REFUSED
-    return VoteResult.PASSED if len({vote.candidate for vote in counted}) == 1 else VoteResult.MISMATCH
-
-
-def minority(votes: Sequence[Vote], slots: Sequence[int]) -> frozenset[int]:
-    """Return the slots that voted yes for another candidate than the majority. The lowest slot breaks a tie.
-
-    Raises:
-        ValueError: sequences of different lengths.
-    """
-    yes = [(vote.candidate, slot) for vote, slot in zip(votes, slots, strict=True) if vote.choice is VoteChoice.YES]
-    if not yes:
-        return frozenset()
-    accepted = majority([candidate for candidate, _ in yes], [slot for _, slot in yes])
-    return frozenset(slot for candidate, slot in yes if candidate != accepted)
 
 
 def averaging_weights(

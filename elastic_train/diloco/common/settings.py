@@ -41,11 +41,10 @@ class EngineSettings:
     incarnation: int
     host: str
     """Name under which peers reach this rank."""
-    registry: str
+    lighthouse: str
+    """Its address, for messages."""
     token: str
     config_digest: int
-    watchdog_s: float
-    """Time within which a hung peer is detected and killed."""
     transfers: TransferSettings = TransferSettings()
     snapshots: int = 2
     """How many outer steps are served at once."""

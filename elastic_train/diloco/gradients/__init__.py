@@ -1,4 +1,4 @@
-"""``diloco.averaging = "gradients"``: data parallel training on the quorum, the vote and the transfer of ``diloco/``.
+"""``diloco.averaging = "gradients"``: data parallel training on the quorums, commits and transfers of ``common``.
 
 - ``engine``: when a replica trains, meets a quorum, commits or heals
 - ``hooks``: the engine's calls into the trainer

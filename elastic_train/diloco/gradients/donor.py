@@ -15,6 +15,7 @@ from elastic_train.device import side_stream
 from elastic_train.diloco.common.peer_endpoint import NO_STATE
 from elastic_train.diloco.engine import FaultHook
 from elastic_train.diloco.gradients.model_state import ModelState, Piece
+from elastic_train.lighthouse.members import CommitId
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.tensors.hashes import hash_tensors
 from elastic_train.tensors.shards import export_tensors, local
@@ -38,15 +39,15 @@ class PieceDonor:
         self._idle_s = idle_s
         self._on_fault_point = on_fault_point
         self._changed = runtime.Condition()
-        self._outer_step = NO_STATE
+        self._commit = CommitId(NO_STATE)
         self._is_offered = False
         self._copying = runtime.Lock()
         self._deliveries: dict[str, _Delivery] = {}
 
-    def offer(self, outer_step: int) -> None:
-        """Declare that the state is that of ``outer_step``, until ``withdraw``."""
+    def offer(self, commit: CommitId) -> None:
+        """Declare that the state is that of ``commit``, until ``withdraw``."""
         with self._changed:
-            self._outer_step, self._is_offered = outer_step, True
+            self._commit, self._is_offered = commit, True
             self._changed.notify_all()
             oldest = runtime.monotonic() - self._idle_s
             self._deliveries = {
@@ -72,20 +73,20 @@ class PieceDonor:
         if (piece := Piece.of_section(section)) is None:
             return None
         with self._changed:
-            self._changed.wait_for(lambda: self._outer_step >= outer_step, wait_s)
+            self._changed.wait_for(lambda: self._commit.outer_step >= outer_step, wait_s)
         if (snapshot := self._find(outer_step, section, joiner)) is not None:
             return snapshot
         with self._copying:
             if (snapshot := self._find(outer_step, section, joiner)) is not None:
                 return snapshot
             with self._changed:
-                if not self._is_offered or self._outer_step != outer_step:
+                if not self._is_offered or self._commit.outer_step != outer_step:
                     return None
                 self._deliveries.pop(joiner, None)
             self._on_fault_point("snapshot")
             with side_stream(local(self._state.parameters[0].detach()).device):
                 tensors = export_tensors(self._state.tensors(piece).items())
-            header = {**self._make_header(), "outer_step": outer_step}
+            header = {**self._make_header(), "outer_step": outer_step, "commit": self._commit}
         snapshot = Snapshot({**header, "whole_hash": hash_tensors(tensors)}, {section: tensors})
         with self._changed:
             self._deliveries[joiner] = _Delivery(snapshot, runtime.monotonic())

@@ -24,7 +24,6 @@ from elastic_train import runtime
 from elastic_train.diloco.common.connections import Connections
 from elastic_train.diloco.common.heals import HealsInPlace, report_own_heal
 from elastic_train.diloco.common.peer_endpoint import NO_STATE
-from elastic_train.diloco.common.peers import PeerState
 from elastic_train.diloco.common.reports import MemberReport, MemberStatus
 from elastic_train.diloco.engine import (
     Diverged,
@@ -41,9 +40,9 @@ from elastic_train.diloco.gradients.commit_sums import CommitSums
 from elastic_train.diloco.gradients.donor import PieceDonor
 from elastic_train.diloco.gradients.hooks import StepHooks
 from elastic_train.diloco.gradients.model_state import WHOLE, ModelState
-from elastic_train.diloco.gradients.piecewise_heal import PiecewiseHeal
+from elastic_train.diloco.gradients.piecewise_heal import BEGIN_S, PiecewiseHeal
 from elastic_train.diloco.gradients.shares import BatchShape
-from elastic_train.diloco.gradients.standing_quorum import QuorumOpener, StandingQuorum
+from elastic_train.diloco.gradients.standing_quorum import QuorumOpener, StandingQuorum, StoppedPeer
 from elastic_train.diloco.gradients.step import AveragedStep, Objection, StepOutcome, StepRunner
 from elastic_train.diloco.int_record import float_bits, float_of
 from elastic_train.diloco.interval import Trained
@@ -107,6 +106,11 @@ class GradientEngine(OuterSync):
         connections.endpoint.server.make_snapshot = self._donor.make_snapshot
 
         self._outer_step = schedule.first
+        self._pass_s = math.inf
+        """Duration of this replica's last forward and backward pass."""
+        self._early_s = 0.0
+        """How long before its peers it may reach the next sync. That wait makes none of them late."""
+        self._peers_due_at = 0.0
         self._retired: tuple[int, ...] = ()
         self._quorum: StandingQuorum | None = None
         self._is_due = False
@@ -152,7 +156,6 @@ class GradientEngine(OuterSync):
 
     def enter(self) -> None:
         self.settled()
-        self._connections.register()
 
     def join(self) -> Sync:
         self._connections.begin_join()
@@ -167,19 +170,32 @@ class GradientEngine(OuterSync):
 
     def step_ended(self, trained: Trained) -> None:
         self._is_due = True
+        if trained.tokens:
+            self._pass_s = trained.seconds * self._shape.pass_tokens / trained.tokens
+        if (quorum := self._quorum) is not None:
+            # Its peers may have more to train, and a joiner waits for its donor's copy of a piece.
+            passes = max(map(len, quorum.shares.values())) - trained.tokens // self._shape.pass_tokens
+            has_joiner = quorum.members != quorum.participants
+            self._early_s = (passes * self._pass_s if passes > 0 else 0.0) + (BEGIN_S if has_joiner else 0.0)
 
     def leave_out(self, steps: int) -> None:
         """Do nothing: no step can be left out, so the peers wait."""
 
     def sync(self) -> Sync:
+        self._peers_due_at, self._early_s = runtime.monotonic() + self._early_s, 0.0
+        # Other participants than before open data first, which takes a time that none can foresee.
+        quorum, members = self._quorum, self._opener.members
+        opens_data = quorum is not None and bool(members) and quorum.participants != members
+        self._connections.grace.expects_peers_at = math.inf if opens_data else self._peers_due_at
         try:
             return self._meet_quorum() if self._quorum is None else self._finish_step(self._quorum)
         finally:
+            self._connections.grace.expects_peers_at = math.inf
             self._sync_events.on_wait_ended()
 
     def settled(self) -> None:
-        self._donor.offer(self._outer_step)
-        self._connections.endpoint.set_state(self._outer_step, 0, tells_registry=self._tells_registry)
+        self._offer_state()
+        self._connections.endpoint.set_state(self._connections.held.commit, 0, tells_registry=self._tells_registry)
         if self._outer_step == self._schedule.outer_steps:
             # A peer that has missed the last commit must not wait for this replica. It fetches the state instead.
             self._connections.leave()
@@ -230,7 +246,7 @@ class GradientEngine(OuterSync):
         if self._join_is_due:
             self._join_is_due = False
             self._sync_events.on_joined(self._outer_step, self.next_step - 1)
-        if isinstance(met, PeerState):
+        if isinstance(met, StoppedPeer):
             return self._catch_up(make_report())
         self._quorum = met
         match met.opening.status:
@@ -282,19 +298,18 @@ class GradientEngine(OuterSync):
             config_digest=settings.config_digest,
             layout_digest=self._layout_digest,
             retired=len(self._connections.peers.retired),
-            is_voter=self._has_committed,
+            quorum=self._connections.held.key,
+            has_committed=self._has_committed,
         )
         return MemberReport.from_ints(self._replica_group.broadcast(report.to_ints()).wait())
 
     def _end_quorum(self, *, is_intact: bool) -> None:
         """Leave the standing quorum. Unless all members do so now, abort its group, so that they notice."""
-        connections, self._quorum, self._is_due = self._connections, None, True
-        if not is_intact:
-            connections.peer_group.abort()
-        if connections.is_member:
-            connections.request.rebuild_group(
-                broken=not is_intact or self._replica_group.any(connections.group.is_worn)
-            )
+        self._quorum, self._is_due = None, True
+        if is_intact:
+            self._connections.keep_group()
+        else:
+            self._connections.peer_group.abort()
 
     def _wants_quorum(self, quorum: StandingQuorum) -> bool:
         """Return whether this rank knows of a reason for a new quorum."""
@@ -341,16 +356,16 @@ class GradientEngine(OuterSync):
             wait_s=self._wait_s,
             reduce_s=runtime.monotonic() - began,
             is_logged=False,
-            may_leave=step.ends_quorum or not outcome.commit_result.group_is_intact,
+            may_leave=step.ends_quorum,
         )
         self._commit_sums.add(sync, step, self._optimize(step), quorum)
         self._outer_step, self._wait_s, self._is_due = outer_step, 0.0, False
-        self._has_committed = True
+        self._has_committed, self._early_s = True, math.inf if pauses else 0.0
         self._heals.on_commit(outer_step)
         self._tells_registry = is_checked or not quorum.commits or sync.may_leave
         if self._tells_registry:
             sync = self._commit_sums.take() or sync
-        self._count_commit(quorum, outcome)
+        self._count_commit(quorum, step)
         if self._changes_to_diloco(outer_step):
             text = f"the replicas change to DiLoCo after step {self.next_step - 1}"
             self._sync_events.note_once("change to DiLoCo", outer_step, text)
@@ -373,30 +388,26 @@ class GradientEngine(OuterSync):
             self._retired = self._connections.extend_retired(self._retired, _common_retired(quorum))
         return self._retired
 
-    def _count_commit(self, quorum: StandingQuorum, outcome: StepOutcome) -> None:
-        assert outcome.step is not None
-        is_intact = outcome.commit_result.group_is_intact
-        if not quorum.commits or outcome.step.ends_quorum or not is_intact:
-            self._connections.group_planner.on_commit(quorum.members, is_intact=is_intact)
+    def _count_commit(self, quorum: StandingQuorum, step: AveragedStep) -> None:
+        if not quorum.commits or step.ends_quorum:
+            self._connections.group_planner.on_commit(quorum.members, is_intact=True)
         if not quorum.commits:
             self._opener.add_trained(quorum.participants)
-        quorum.count_commit(outcome.step.has_leaver)
-        self._opener.members, self._opener.failures = quorum.participants, 0
-        if outcome.step.ends_quorum or not is_intact:
-            self._end_quorum(is_intact=is_intact)
+        quorum.count_commit(step.has_leaver)
+        self._opener.members, self._opener.retries.failures = quorum.participants, 0
+        if step.ends_quorum:
+            self._end_quorum(is_intact=True)
 
     def _prepare_retry(self, outcome: StepOutcome, duration_s: float) -> Sync:
-        attempt = outcome.attempt
-        is_objection = self._replica_group.all(isinstance(attempt.error, Objection))
-        self._quorum, self._is_due = None, True
+        is_objection = self._replica_group.all(isinstance(outcome.error, Objection))
+        self._quorum, self._is_due, self._connections.grace.expects_peers_at = None, True, self._peers_due_at
         if not is_objection:
             self._connections.peer_group.abort()
             # The controller knows only logged commits, and the next quorum may be long in coming. After an objection
             # the log must wait for that quorum: the commit's hash would be taken from a state that may be damaged.
             self._log_last_commit()
-        self._connections.request.rebuild_group(broken=True)
-        cause = None if is_objection else str(attempt.error or outcome.commit_result.reason)
-        self._opener.count_failure(attempt, self._outer_step, cause, duration_s)
+        opener = self._opener
+        opener.retries.count(self._outer_step, opener.members, outcome.cause, None if is_objection else duration_s)
         return self._meet_quorum()
 
     def _log_last_commit(self) -> None:
@@ -421,8 +432,7 @@ class GradientEngine(OuterSync):
     def _heal(self) -> Sync | None:
         """Drop the state, and follow the peers until this replica has theirs. Return None if that fails."""
         self._stop_training()
-        self._hooks.drop_state()
-        self._connections.endpoint.set_state(NO_STATE, 0)
+        self._connections.drop_state()
         try:
             return self._load_from_peers(None)
         except SyncFailed:
@@ -444,7 +454,7 @@ class GradientEngine(OuterSync):
 
     def _stop_training(self) -> None:
         self._donor.withdraw()
-        self._has_committed, self._opener.failures = False, 0
+        self._has_committed, self._opener.retries.failures = False, 0
         self._runner.discard()
         self._commit_sums.restart(self._outer_step, ())
 
@@ -452,7 +462,11 @@ class GradientEngine(OuterSync):
         """Return None if no peer is ahead of the ``kept`` state any more. Raises SyncFailed."""
         heal = PiecewiseHeal(self._connections, self._state, self._hooks)
         try:
-            while not heal.is_complete and not self._changes_to_diloco(heal.outer_step):
+            while not self._changes_to_diloco(heal.outer_step):
+                if heal.is_complete:
+                    if self._connections.committer.confirm(heal.commit):
+                        break
+                    heal.restart(heal.commit)
                 self._hooks.on_wait()
                 if heal.check_overdue():
                     raise SyncFailed("no piece of a peer's state came within peer_ckpt.timeout_s")
@@ -464,8 +478,8 @@ class GradientEngine(OuterSync):
                         self._quorum = met
                         return None
                     self._follow_step(heal, met)
-                elif self._changes_to_diloco(met.outer_step):
-                    heal.outer_step = met.outer_step
+                elif self._changes_to_diloco(met.commit.outer_step):
+                    heal.restart(met.commit)
                 else:
                     self._fetch_from_stopped(heal, met)
         finally:
@@ -479,7 +493,7 @@ class GradientEngine(OuterSync):
             raise SyncFailed("no state of DiLoCo came within peer_ckpt.timeout_s")
         return healed
 
-    def _open_while_healing(self, heal: PiecewiseHeal, kept: _KeptState | None) -> StandingQuorum | PeerState:
+    def _open_while_healing(self, heal: PiecewiseHeal, kept: _KeptState | None) -> StandingQuorum | StoppedPeer:
         if kept is None:
             return self._opener.open_as_joiner(heal.outer_step, self._make_report)
         # It is a participant again in the first quorum that has no later state.
@@ -499,7 +513,12 @@ class GradientEngine(OuterSync):
         self._retired, self._opener.members = (), []
         self._adopt(kept.report.outer_step, kept.header)
         # A replica that leaves now stays a donor.
-        self._donor.offer(self._outer_step)
+        self._offer_state()
+
+    def _offer_state(self) -> None:
+        commit = self._connections.held.commit
+        assert commit is not None, "the replica has a state"
+        self._donor.offer(commit)
 
     def _follow_step(self, heal: PiecewiseHeal, quorum: StandingQuorum) -> None:
         """Take part in one attempt with zeros, and apply its mean to the pieces that have arrived."""
@@ -507,7 +526,7 @@ class GradientEngine(OuterSync):
             self._end_quorum(is_intact=False)
             return
         self._quorum = quorum
-        heal.follow(quorum.outer_step, quorum.participants)
+        heal.follow(quorum.new_attempt().parent, quorum.participants)
         heal.await_copy()
         heal.poll(0.0)
         self._runner.train(frozenset(), quorum)
@@ -520,15 +539,15 @@ class GradientEngine(OuterSync):
         outcome = self._runner.finish(quorum, compares_states=False, wants_quorum=wants_quorum)
         if outcome.step is None:
             self._end_quorum(is_intact=False)
-            self._opener.count_failure_as_joiner(outcome.attempt)
+            self._opener.retries.count_as_joiner(outcome.cause)
             return
         self._runner.install(outcome.step)
         self._retire(quorum)
         heal.apply(outcome.step)
-        self._count_commit(quorum, outcome)
+        self._count_commit(quorum, outcome.step)
 
-    def _fetch_from_stopped(self, heal: PiecewiseHeal, peer: PeerState) -> None:
-        heal.follow(peer.outer_step, [peer.member])
+    def _fetch_from_stopped(self, heal: PiecewiseHeal, peer: StoppedPeer) -> None:
+        heal.follow(peer.commit, [peer.member])
         while heal.is_fetching:
             self._hooks.on_wait()
             heal.poll(_RETRY_S)
@@ -565,9 +584,7 @@ class GradientEngine(OuterSync):
     def _build_successor(self, *, blank: bool) -> ElasticEngine:
         """Free this engine's memory, and build DiLoCo's on the same connections."""
         assert self._build_diloco is not None
-        self._end_quorum(is_intact=True)
-        if self._connections.is_member:
-            self._connections.request.rebuild_group(broken=True)
+        self._quorum = None
         self._donor.close()
         self._connections.endpoint.server.make_snapshot = None
         self._runner.mean.close()

@@ -35,7 +35,7 @@ from elastic_train.diloco.gradients.hooks import StepHooks
 from elastic_train.diloco.gradients.model_state import PARTS, ModelState, Piece
 from elastic_train.diloco.gradients.step import AveragedStep
 from elastic_train.futures import in_daemon_thread
-from elastic_train.lighthouse.members import Member
+from elastic_train.lighthouse.members import CommitId, Member
 from elastic_train.peer_ckpt.client import Donor, Fetched, TransferFailed
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.tensors.hashes import hash_tensors
@@ -44,7 +44,7 @@ logger = logging.getLogger(__name__)
 
 _BACKLOG_PIECES = 3
 """A piece is given up for a smaller one before its means take more memory than this many of the largest."""
-_BEGIN_S = 1.0
+BEGIN_S = 1.0
 """How long a joiner holds up a step until a donor has copied the piece."""
 _FROZEN_PIECE = Piece(PARTS, PARTS)
 """Stands for the frozen parameters. No step changes them, so they have no gradients and no outer step."""
@@ -58,10 +58,10 @@ class _MissedStep(NamedTuple):
 class _PieceFetch:
     """A piece on its way to one rank, and the steps that were committed since it was copied."""
 
-    def __init__(self, piece: Piece, offer: DonorOffer, peers: Peers, on_progress: Progress) -> None:
+    def __init__(self, piece: Piece, commit: CommitId, offer: DonorOffer, peers: Peers, on_progress: Progress) -> None:
         """For the frozen parameters, the offer has the hash of this rank's."""
         self.piece = piece
-        self.outer_step = offer.outer_step
+        self._commit = commit
         self.backlog: list[_MissedStep] = []
         self.has_begun = runtime.Event()
         """Set once a donor has copied the piece, or the fetch has ended."""
@@ -85,6 +85,8 @@ class _PieceFetch:
             wanted = offer.state_hash if is_frozen else fetched.snapshot.header["whole_hash"]
             if hash_tensors(fetched.snapshot.sections[sections[0]]) != wanted:
                 raise TransferFailed("the other replicas sent copies that differ")
+            if not is_frozen and CommitId(*fetched.snapshot.header["commit"]) != self._commit:
+                raise TransferFailed("the other replicas have made that step again")
         except (TransferFailed, KeyError, RuntimeError, ValueError, OSError) as error:
             logger.info("%s of outer step %d could not be fetched: %s", sections[0], offer.outer_step, error)
             return None
@@ -106,7 +108,7 @@ class PiecewiseHeal:
         self._largest = max(1, self._transfers.piece_bytes * PARTS // parameter_bytes)
         self._size = self._first_size = max(1, self._largest // FIRST_PIECE_SHARE)
         """Of the next piece, in ``PARTS``."""
-        self.outer_step = NO_STATE
+        self.commit = CommitId(NO_STATE)
         """Of the pieces that it has, and of the peers that it follows."""
         self.deadline = runtime.monotonic() + self._transfers.timeout_s
         """For the next piece, on the monotonic clock; infinite from the arrival of one until the next request."""
@@ -123,6 +125,10 @@ class PiecewiseHeal:
         self._began: float | None = None
 
     @property
+    def outer_step(self) -> int:
+        return self.commit.outer_step
+
+    @property
     def is_complete(self) -> bool:
         return self._loaded == PARTS and not self._lacks_frozen
 
@@ -135,20 +141,17 @@ class PiecewiseHeal:
         """Whether the last piece did not arrive."""
         return self._failures > 0
 
-    def follow(self, outer_step: int, holders: Sequence[Member]) -> None:
-        """Follow the replicas that have this outer step, and ask them for the next piece unless one is on its way."""
-        # The next commit may complete the state.
-        self._connections.endpoint.loading = outer_step + 1
-        if outer_step != self.outer_step:
+    def follow(self, commit: CommitId, holders: Sequence[Member]) -> None:
+        """Follow the replicas that have this commit, and ask them for the next piece unless one is on its way."""
+        if commit != self.commit:
             # The pieces lack a mean.
-            self.cancel()
-            self.outer_step, self._loaded = outer_step, 0
+            self.restart(commit)
         if self._fetch is not None or self.is_complete:
             return
-        offer = DonorOffer(outer_step=outer_step, state_hash=0, donors=self._choose_donors(holders))
+        offer = DonorOffer(outer_step=commit.outer_step, state_hash=0, donors=self._choose_donors(holders))
         if self._began is None:
             self._began = runtime.monotonic()
-            self._connections.sync_events.on_heal_started(offer.slots, outer_step)
+            self._connections.sync_events.on_heal_started(offer.slots, commit.outer_step)
             self._connections.sync_events.on_transfer_started()
         piece = Piece(self._loaded, self._next_start(self._loaded + self._size))
         if piece == _FROZEN_PIECE:
@@ -164,12 +167,12 @@ class PiecewiseHeal:
                 before + received, expected, earlier_bytes + Counter(donors)
             )
 
-        self._fetch = _PieceFetch(piece, offer, self._connections.peers, report)
+        self._fetch = _PieceFetch(piece, commit, offer, self._connections.peers, report)
 
     def await_copy(self) -> None:
         """Wait briefly until a donor has copied the piece. After the next commit none could."""
         if self._fetch is not None and not self._fetch.backlog and self._fetch.piece != _FROZEN_PIECE:
-            self._fetch.has_begun.wait(_BEGIN_S)
+            self._fetch.has_begun.wait(BEGIN_S)
 
     def poll(self, timeout_s: float) -> None:
         """Wait up to ``timeout_s`` for the piece. Once it has arrived on all ranks, load it and make it current."""
@@ -210,7 +213,7 @@ class PiecewiseHeal:
 
     def apply(self, step: AveragedStep) -> None:
         """Apply a commit, whose clipped mean the parameters have as their gradients."""
-        self.outer_step = step.outer_step
+        self.commit = step.commit
         if (fetch := self._fetch) is not None and fetch.piece != _FROZEN_PIECE:
             start, stop = fetch.piece
             is_too_slow = (len(fetch.backlog) + 1) * (stop - start) > _BACKLOG_PIECES * self._largest
@@ -224,6 +227,11 @@ class PiecewiseHeal:
             self._state.drop_gradients(Piece(self._loaded, PARTS))
             self._optimize(step, is_first_piece=True)
         self._state.drop_gradients()
+
+    def restart(self, commit: CommitId) -> None:
+        """Discard the pieces, and begin again with those of ``commit``."""
+        self.cancel()
+        self.commit, self._loaded = commit, 0
 
     def cancel(self) -> None:
         if self._fetch is not None:

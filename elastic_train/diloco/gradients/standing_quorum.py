@@ -17,14 +17,11 @@ from elastic_train import runtime
 from elastic_train.diloco.common.attempt import AttemptResult, exchange_reports
 from elastic_train.diloco.common.connections import Connections
 from elastic_train.diloco.common.peer_endpoint import NO_STATE
-from elastic_train.diloco.common.peers import NO_PEER, PeerState
-from elastic_train.diloco.common.quorum import FAST_POLL_S, QuorumWaiter
-from elastic_train.diloco.common.quorum_guard import HolderGuard, LiveMemberMissing, tolerated_by_joiner
 from elastic_train.diloco.common.reports import MemberReport, MemberStatus, classify
+from elastic_train.diloco.common.retries import Retries
 from elastic_train.diloco.engine import IncompatibleReplica, LoopHooks, SyncFailed
 from elastic_train.diloco.gradients.shares import BatchShape, Share, deal
-from elastic_train.diloco.replica_group import ReplicaBroken
-from elastic_train.lighthouse.members import Member
+from elastic_train.lighthouse.members import CommitId, Member
 
 logger = logging.getLogger(__name__)
 
@@ -44,8 +41,17 @@ def classify_states(reports: Sequence[MemberReport]) -> list[MemberStatus]:
         return [MemberStatus.BEHIND] * len(reports)
     holders = [report for report in reports if report.outer_step == newest]
     counts = Counter(report.state_hash for report in holders)
-    best = min(holders, key=lambda r: (not r.finite, -counts[r.state_hash], r.largest, r.norm, not r.is_voter, r.slot))
-    return classify([replace(report, is_voter=report.state_hash == best.state_hash) for report in reports])
+    best = min(
+        holders, key=lambda r: (not r.finite, -counts[r.state_hash], r.largest, r.norm, not r.has_committed, r.slot)
+    )
+    return classify([replace(report, has_committed=report.state_hash == best.state_hash) for report in reports])
+
+
+class StoppedPeer(NamedTuple):
+    """A replica that is ahead, and averages no more gradients."""
+
+    member: Member
+    commit: CommitId
 
 
 class _Suspects(NamedTuple):
@@ -108,17 +114,17 @@ class QuorumOpener:
         self._shape = shape
         self._last_outer_step = last_outer_step
         self.members: list[Member] = []
-        """The participants of the last commit, for the guard."""
+        """The participants of the last commit."""
         self.trained: Mapping[int, int] = {}
         """By slot, the newest incarnation that has taken part in a commit. It clears the suspects before it."""
-        self.failures = 0
-        """Attempts that have failed since the last commit."""
+        self.retries = Retries(connections, hooks)
         self._patience = 0
         """Commits before a quorum ends for a replica outside it. One that hangs would end each after a step."""
         self._was_unsafe = False
-        self._guard = HolderGuard(self, connections.peers, connections.replica_group.rank)
 
-    def open(self, outer_step: int, make_report: Callable[[], MemberReport], held: Share) -> StandingQuorum | PeerState:
+    def open(
+        self, outer_step: int, make_report: Callable[[], MemberReport], held: Share
+    ) -> StandingQuorum | StoppedPeer:
         """Return a quorum for a replica with a state, or a peer that is ahead and will be in no further one.
 
         Raises:
@@ -126,7 +132,9 @@ class QuorumOpener:
         """
         return self._open(outer_step, make_report, held, self._on_wait, has_state=True)
 
-    def open_as_joiner(self, followed_step: int, make_report: Callable[[], MemberReport]) -> StandingQuorum | PeerState:
+    def open_as_joiner(
+        self, followed_step: int, make_report: Callable[[], MemberReport]
+    ) -> StandingQuorum | StoppedPeer:
         """As ``open``, but it gives up after ``peer_ckpt.timeout_s`` if no peer has a state. One is in the quorum."""
         connections, group = self._connections, self._replica_group
         timeout_s = connections.settings.transfers.timeout_s
@@ -137,7 +145,7 @@ class QuorumOpener:
             self._hooks.on_wait()
             if group.any(runtime.monotonic() > asks_at):
                 # Peers may take longer to save, to evaluate or to make a step.
-                if not group.any(group.rank == 0 and connections.peers.find_newest(0) is not None):
+                if not group.broadcast_bool(connections.peers.has_reached(0)):
                     raise SyncFailed("no peer has a state")
                 asks_at = runtime.monotonic() + timeout_s
 
@@ -152,27 +160,6 @@ class QuorumOpener:
         # A new mapping, since the server's thread reads it.
         self.trained = dict(self.trained) | {slot: max(number, self.trained.get(slot, 0)) for slot, number in members}
 
-    def count_failure_as_joiner(self, attempt: AttemptResult) -> None:
-        """Count a failed attempt. A joiner may be the cause, so it raises SyncFailed long before its peers would."""
-        self.failures += 1
-        if self.failures > tolerated_by_joiner(self._connections.config.max_retries):
-            text = f"{self.failures} syncs failed while this replica rejoined, the last: {attempt.error}"
-            self._connections.sync_events.note(text)
-            raise SyncFailed(text)
-
-    def count_failure(self, attempt: AttemptResult, outer_step: int, cause: str | None, duration_s: float) -> None:
-        """Count a failed attempt, and log it if it has a ``cause``. Raise SyncFailed if it was the last allowed."""
-        self.failures += 1
-        if cause is not None:
-            self._connections.sync_events.on_retry(outer_step + 1, self.failures, cause, duration_s)
-        tolerated = self._guard.tolerated_failures(
-            self._connections.settings.member, self._connections.config.max_retries
-        )
-        if self._replica_group.any(self.failures > tolerated):
-            raise SyncFailed(f"{self.failures} tries at sync {outer_step + 1} failed, the last: {attempt.error}")
-        # This raises if the replica must leave. ``ElasticEngine._prepare_retry`` shows why a retry must check that.
-        self._hooks.on_quorum_wait()
-
     def _open(
         self,
         outer_step: int,
@@ -181,59 +168,48 @@ class QuorumOpener:
         on_wait: Callable[[], None],
         *,
         has_state: bool,
-    ) -> StandingQuorum | PeerState:
-        connections, known_step = self._connections, outer_step if has_state else NO_STATE
-        deadline = runtime.monotonic() + connections.config.quorum_timeout_s
-        waiter = QuorumWaiter(self._replica_group, lambda: self._find_stopped(known_step + 1), on_wait)
-        report, rounds, stops = None, 0, 0
+    ) -> StandingQuorum | StoppedPeer:
+        connections, later_step = self._connections, (outer_step if has_state else NO_STATE) + 1
+        deadline, report = runtime.monotonic() + connections.config.quorum_timeout_s, None
         while True:
-            if (rounds or not has_state) and (stopped := self._agree_on_stopped(known_step + 1)) is not None:
+            if (report or not has_state) and (stopped := self._agree_on(self._find_stopped(later_step))) is not None:
                 return stopped
-            rounds += 1
             if not connections.is_member:
                 connections.await_group()
                 connections.open_membership()
             connections.request_quorum(outer_step)
             report = report or make_report()
             self._hooks.on_fault_point("quorum")
-            waiter.start(FAST_POLL_S)
-            try:
-                if (stopped := waiter.wait(connections.request, known_step, deadline)) is not None:
-                    return stopped
-            finally:
-                waiter.stop()
+            if not connections.await_quorum(deadline, on_wait, lambda: self._find_stopped(later_step) is not None):
+                continue
             self._hooks.on_alive()
             began, attempt = runtime.monotonic(), AttemptResult()
             if (met := self._meet(attempt, report, held)) is not None:
                 return met
+            cause = str(attempt.error or "another rank of this replica lacks its group")
+            if has_state:
+                self.retries.count(outer_step, self.members, cause, runtime.monotonic() - began)
+                continue
             if self._replica_group.any(runtime.monotonic() > deadline):
-                raise SyncFailed("a replica of the last step did not reach this one within diloco.quorum_timeout_s")
-            if not has_state:
-                # After the reports, an attempt ends for a participant's guard, or for lack of participants.
-                if self._replica_group.any(not attempt.reports):
-                    self.count_failure_as_joiner(attempt)
-                on_wait()
-                runtime.Event().wait(_PAUSE_S)
-            elif self._replica_group.broadcast_bool(isinstance(attempt.error, LiveMemberMissing)):
-                stops += 1
-                self._wait_for_absent(waiter, attempt, runtime.monotonic() - began, holds_back=stops > 1)
-            else:
-                cause = str(attempt.error or "another rank of this replica lacks its group")
-                self.count_failure(attempt, outer_step, cause, runtime.monotonic() - began)
+                raise SyncFailed("no replica with a state came within diloco.quorum_timeout_s")
+            # After the reports, an attempt ends for lack of participants.
+            if self._replica_group.any(not attempt.reports):
+                self.retries.count_as_joiner(cause)
+            on_wait()
+            runtime.Event().wait(_PAUSE_S)
 
-    def _meet(self, attempt: AttemptResult, report: MemberReport, held: Share) -> StandingQuorum | PeerState | None:
+    def _meet(self, attempt: AttemptResult, report: MemberReport, held: Share) -> StandingQuorum | StoppedPeer | None:
         """Take the quorum that rank 0 has, and exchange the reports. Return None if that fails on any rank."""
         connections, peer_group = self._connections, self._connections.peer_group
-        if not connections.request.wait(connections.config.timeout_s):
-            raise ReplicaBroken("rank 0 of this replica was admitted to the sync, but this rank was not")
-        number, rows, ahead = 0, [], NO_PEER
+        connections.await_own_group()
+        number, rows, ahead = 0, [], None
         try:
             attempt.quorum = connections.request.take()
             number = exchange_reports(attempt, report, peer_group, connections.numbering, classify_states)
             if attempt.outer_step >= self._last_outer_step:
-                ahead = _state_of(max(attempt.reports, key=lambda other: other.outer_step))
+                peer = max(attempt.reports, key=lambda other: other.outer_step)
+                ahead = StoppedPeer(Member(peer.slot, peer.incarnation), CommitId(peer.outer_step, peer.quorum))
             elif attempt.outer_step > NO_STATE:
-                self._guard.check(attempt)
                 rows = peer_group.gather_ints([*self._count_suspects(attempt), *self._shape.to_ints(held)])
         except IncompatibleReplica:
             raise
@@ -245,9 +221,9 @@ class QuorumOpener:
             peer_group.abort()
         if not self._replica_group.all(bool(rows)):
             peer_group.abort()
-            connections.request.rebuild_group(broken=True)
             return self._agree_on(ahead)
-        connections.endpoint.set_at_sync(False)
+        # The next quorum waits for the replicas that have the last commit, and for those that are at the sync.
+        connections.endpoint.set_progress(at_sync=not attempt.is_participant)
         connections.sync_events.on_wait_ended()
         connections.sync_events.on_quorum(number, [other.slot for other in attempt.reports])
         suspects = _Suspects(*self._replica_group.broadcast([max(row[i] for row in rows) for i in (0, 1)]).wait())
@@ -292,47 +268,28 @@ class QuorumOpener:
         spared = min(slots) if suspects.total and takes_over and len(slots) > 1 else None
         return StandingQuorum(opening=attempt, shares=deal(wanted, slots, held, spared), spared=spared)
 
-    def _wait_for_absent(
-        self, waiter: QuorumWaiter, attempt: AttemptResult, attempt_s: float, holds_back: bool
-    ) -> None:
-        """Pause after the guard has stopped an attempt. The absent member comes only to a request that it sees."""
-        self._on_wait()
-        slot = self._connections.settings.slot
-        if holds_back and self._replica_group.any(self._guard.should_hold_back(attempt.reports, slot)):
-            waiter.hold_back(min(attempt_s, self._connections.config.connect_timeout_s))
-        else:
-            runtime.Event().wait(FAST_POLL_S)
-
     def _on_wait(self) -> None:
-        self._connections.sync_events.on_wait("the quorum", self._guard.wait_reason)
+        self._connections.sync_events.on_wait("the quorum", self._connections.peers.explain_wait)
         self._hooks.on_quorum_wait()
 
-    def _agree_on_stopped(self, at_least: int) -> PeerState | None:
-        return self._agree_on((self._find_stopped(at_least) if self._replica_group.rank == 0 else None) or NO_PEER)
-
-    def _agree_on(self, peer: PeerState) -> PeerState | None:
+    def _agree_on(self, peer: StoppedPeer | None) -> StoppedPeer | None:
         """Return rank 0's peer."""
-        peer = PeerState.from_ints(self._replica_group.broadcast(peer.to_ints()).wait())
-        return None if peer == NO_PEER else peer
+        ints = self._replica_group.broadcast([NO_STATE] * 4 if peer is None else [*peer.member, *peer.commit]).wait()
+        return None if ints[0] == NO_STATE else StoppedPeer(Member(*ints[:2]), CommitId(*ints[2:]))
 
-    def _find_stopped(self, at_least: int) -> PeerState | None:
+    def _find_stopped(self, at_least: int) -> StoppedPeer | None:
         """Return a peer from that outer step on that averages no more gradients, unless one that does has its state."""
-        peers = self._connections.peers
-        others = {slot: progress for slot, progress in peers.fetch_progress().items() if slot != peers.slot}
+        others = self._connections.peers.progress
         training = [progress for progress in others.values() if not progress.left and progress.outer_step > NO_STATE]
         # A replica in a standing quorum is further than its last report.
         reached = max(
             (progress.outer_step if progress.at_sync else math.inf for progress in training), default=NO_STATE
         )
         stopped = [
-            slot
+            StoppedPeer(Member(slot, progress.incarnation), CommitId(progress.outer_step, progress.quorum))
             for slot, progress in others.items()
-            if progress.outer_step >= self._last_outer_step or (progress.left and progress.outer_step > reached)
+            if progress.outer_step >= at_least
+            and (progress.outer_step >= self._last_outer_step or (progress.left and progress.outer_step > reached))
         ]
-        return peers.find_newest(at_least, stopped) if stopped else None
-
-
-def _state_of(report: MemberReport) -> PeerState:
-    return PeerState(
-        slot=report.slot, incarnation=report.incarnation, outer_step=report.outer_step, state_hash=report.state_hash
-    )
+        # Another one each time, as it may be out of reach.
+        return max(stopped, key=lambda peer: (peer.commit.outer_step, runtime.chance.random()), default=None)

@@ -1,6 +1,6 @@
 """One attempt at a step on one rank: its passes, the sum of the gradients, the totals, and the vote.
 
-Until the vote passes, nothing changes but the rank's own gradients, and those outlast a failed attempt.
+Until the registry commits it, nothing changes but the rank's own gradients, and those outlast a failed attempt.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from dataclasses import dataclass, fields, replace
 import torch
 
 from elastic_train.diloco.common.attempt import AttemptResult
-from elastic_train.diloco.common.commit import CommitOutcome, CommitResult
 from elastic_train.diloco.common.connections import Connections
 from elastic_train.diloco.common.recent_syncs import WINDOW
 from elastic_train.diloco.common.reduce import Reducer
@@ -27,6 +26,7 @@ from elastic_train.diloco.gradients.shares import BatchShape, MicroBatch, Share
 from elastic_train.diloco.gradients.standing_quorum import StandingQuorum
 from elastic_train.diloco.int_record import IntRecord, float_bits
 from elastic_train.exchange.communicator import ExchangeError
+from elastic_train.lighthouse.members import CommitId, Outcome
 from elastic_train.tensors.hashes import combine
 
 logger = logging.getLogger(__name__)
@@ -70,7 +70,7 @@ class _Totals(IntRecord):
 class AveragedStep:
     """A step over all participants, the same on every member."""
 
-    outer_step: int
+    commit: CommitId
     """That it leads to."""
     labels: int
     loss: float
@@ -84,15 +84,25 @@ class AveragedStep:
     has_leaver: bool
     """Whether a member is drained."""
 
+    @property
+    def outer_step(self) -> int:
+        return self.commit.outer_step
+
 
 @dataclass(frozen=True, kw_only=True)
 class StepOutcome:
-    """How an attempt ended, the same on all ranks."""
+    """How an attempt ended."""
 
-    attempt: AttemptResult
-    commit_result: CommitResult
     step: AveragedStep | None
-    """None unless this replica knows that it has committed."""
+    """None unless it has committed."""
+    error: Exception | None
+    """On this rank."""
+    reason: str
+    """Why it has not committed."""
+
+    @property
+    def cause(self) -> str:
+        return str(self.error or self.reason)
 
 
 class StepRunner:
@@ -173,12 +183,9 @@ class StepRunner:
             logger.info("the attempt at outer step %d failed: %s", quorum.outer_step + 1, attempt.error)
         attempt.complete = step is not None
         # Equal sums have equal norms. A pass over the sum for a hash would cost every step.
-        commit_result = connections.protocol.run(attempt, float_bits(squares))
-        if commit_result.doubt is not None:
-            connections.sync_events.on_doubt_resolved(quorum.outer_step + 1, commit_result.doubt, commit_result.doubt_s)
-        # A joiner abstains, and learns of a commit only from an intact vote.
-        has_passed = commit_result.outcome is CommitOutcome.COMMITTED or commit_result.group_is_intact
-        return StepOutcome(attempt=attempt, commit_result=commit_result, step=step if has_passed else None)
+        commit_result = connections.committer.vote(attempt, float_bits(squares))
+        has_committed = commit_result.outcome is Outcome.COMMITTED
+        return StepOutcome(step=step if has_committed else None, error=attempt.error, reason=commit_result.reason)
 
     def install(self, step: AveragedStep) -> torch.Tensor:
         """Make the clipped mean of a committed step the gradients. Return its norm before clipping."""
@@ -240,7 +247,7 @@ class StepRunner:
             raise Objection(f"the mean of the gradients is over {OUTLIER_RATIO:g} times the usual size")
         labels = sum(participant.labels for participant in participants)
         return AveragedStep(
-            outer_step=quorum.outer_step + 1,
+            commit=quorum.new_attempt().commit,
             labels=labels,
             loss=math.fsum(participant.loss for participant in participants) * self._per_label(labels),
             max_loss=max(participant.loss * self._per_label(participant.labels) for participant in participants),

@@ -46,14 +46,12 @@ class AttemptRunner:
         weighting: str,
         bucket_bytes: int,
         on_fault_point: FaultHook,
-        guard: Callable[[AttemptResult], None],
         on_quorum: Callable[[int, Sequence[MemberReport]], None],
     ) -> None:
         """
         Args:
             fragments: in the order in which they sync, one in each outer step.
-            guard: receives the attempt with its reports, and raises ``LiveMemberMissing`` to prevent the commit.
-            on_quorum: receives the quorum's display number and the reports, after the guard and before any data.
+            on_quorum: receives the quorum's display number and the reports, before any data. It may raise.
         """
         self._request = request
         self._numbering = numbering
@@ -63,7 +61,6 @@ class AttemptRunner:
         self._weighting = weighting
         self._averager = Averager(reducer, bucket_bytes)
         self._on_fault_point = on_fault_point
-        self._guard = guard
         self._on_quorum = on_quorum
 
     def run(self, contribution: Contribution, feedback: ErrorFeedback | None) -> AttemptResult:
@@ -72,7 +69,6 @@ class AttemptRunner:
         try:
             attempt.quorum = self._request.take()
             number = exchange_reports(attempt, contribution.report, self._peer_group, self._numbering)
-            self._guard(attempt)
             self._on_quorum(number, attempt.reports)
             self._reduce(contribution, feedback, attempt)
             attempt.complete = True

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 from elastic_train.diloco.common.quorum import QuorumNumbering
 from elastic_train.diloco.common.recent_syncs import RecentSyncs
@@ -11,16 +11,9 @@ from elastic_train.diloco.frozen import FROZEN_HASH, FrozenParameters
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.updates.outer_state import FlatFragment
 from elastic_train.diloco.updates.snapshot_publisher import OUTER
-from elastic_train.lighthouse.members import Member
+from elastic_train.lighthouse.members import CommitId, Member
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.tensors.hashes import combine
-
-
-class CommitId(NamedTuple):
-    """Identifies a commit."""
-
-    outer_step: int
-    state_hash: int
 
 
 class CommittedState:
@@ -75,7 +68,7 @@ class CommittedState:
 
     def commit(
         self,
-        outer_step: int,
+        commit: CommitId,
         fragment: int,
         *,
         candidate_hash: int,
@@ -93,7 +86,7 @@ class CommittedState:
         self._hashes[fragment] = candidate_hash
         self.state_hash = state_hash
         self.members = list(members)
-        self.history |= {member.slot: CommitId(outer_step, state_hash) for member in members}
+        self.history |= {member.slot: commit for member in members}
 
     def stage(self, snapshot: Snapshot) -> int:
         """Load a snapshot's outer state into the candidates, and return the ``rank_hash`` of its state.
@@ -120,13 +113,14 @@ class CommittedState:
         self.recent = RecentSyncs(len(self.fragments), header["recent"])
         self.numbering.load(header["quorum_count"])
 
-    def header(self, outer_step: int) -> Mapping[str, Any]:
+    def header(self, commit: CommitId) -> Mapping[str, Any]:
         """Return the snapshot header of this state, as JSON values."""
         return {
-            "outer_step": outer_step,
+            "outer_step": commit.outer_step,
+            "commit": commit,
             "rank_hash": self.rank_hash,
             "state_hash": self.state_hash,
-            "history": {str(slot): commit for slot, commit in self.history.items()},
+            "history": {str(slot): last for slot, last in self.history.items()},
             "members": self.members,
             "retired": self.retired,
             "recent": self.recent.to_list(),

@@ -10,15 +10,13 @@ import torch
 
 from elastic_train import runtime
 from elastic_train.device import side_stream
+from elastic_train.diloco.common.connections import Connections
 from elastic_train.diloco.common.peer_collectives import PeerGroup
-from elastic_train.diloco.common.peers import Peers
 from elastic_train.diloco.common.reports import MemberReport, UpdateSize
-from elastic_train.diloco.common.settings import EngineSettings
 from elastic_train.diloco.engine import TrainerHooks
 from elastic_train.diloco.int_record import IntRecord, float_bits, float_of
 from elastic_train.diloco.interval import Interval
 from elastic_train.diloco.model_tensors import layout_digest
-from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.updates.committed_state import CommittedState
 from elastic_train.diloco.updates.outer_state import FlatFragment
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
@@ -55,20 +53,14 @@ class ContributionBuilder:
     """Measures what a replica has trained. All its ranks call each method together."""
 
     def __init__(
-        self,
-        settings: EngineSettings,
-        *,
-        interval: Interval,
-        committed_state: CommittedState,
-        replica_group: ReplicaGroup,
-        peers: Peers,
-        hooks: TrainerHooks,
+        self, connections: Connections, *, interval: Interval, committed_state: CommittedState, hooks: TrainerHooks
     ) -> None:
-        self._settings = settings
+        self._settings = settings = connections.settings
+        self._held = connections.held
         self._interval = interval
         self._committed_state = committed_state
-        self._replica_group = replica_group
-        self._peers = peers
+        self._replica_group = replica_group = connections.replica_group
+        self._peers = connections.peers
         self._hooks = hooks
         layouts = (fragment.layout for fragment in committed_state.fragments)
         self._layout_digest = combine(replica_group.gather_int(layout_digest(layouts)))
@@ -79,7 +71,7 @@ class ContributionBuilder:
         self._rereads_until = 0
         """Up to this value of ``Interval.tokens``, the replica trains on data on which it was fenced."""
 
-    def capture(self, *, is_voter: bool, stored: torch.Tensor | None = None) -> Contribution:
+    def capture(self, stored: torch.Tensor | None = None) -> Contribution:
         """Capture this replica's contribution, with one report for all its ranks."""
         interval = self._interval
         fragment = self._committed_state.fragments[interval.fragment]
@@ -92,6 +84,7 @@ class ContributionBuilder:
         usual = recent.usual_size(interval.fragment, lr_sum=lr_sum, numel=numel, largest_step=self._largest_step)
         report = MemberReport(
             outer_step=interval.outer_step,
+            quorum=self._held.key,
             tokens=interval.pending_tokens,
             labels=interval.labels_in(interval.pending_tokens),
             weight_tokens=interval.labels_in(interval.pending_tokens_of(interval.fragment)),
@@ -112,7 +105,7 @@ class ContributionBuilder:
             usual_largest=usual.largest,
             lenient=self.repeated_outer_step == interval.outer_step or not recent.knows(interval.fragment),
             rereads=interval.tokens - interval.pending_tokens_of(interval.fragment) < self._rereads_until,
-            is_voter=is_voter,
+            has_committed=self._settings.member in self._committed_state.members,
         )
         # Step times differ between ranks, so all use the report of rank 0.
         report = MemberReport.from_ints(self._replica_group.broadcast(report.to_ints()).wait())
@@ -124,7 +117,7 @@ class ContributionBuilder:
             stored=stored,
         )
 
-    def recheck(self, contribution: Contribution, *, is_voter: bool) -> Contribution:
+    def recheck(self, contribution: Contribution) -> Contribution:
         """Measure a contribution again before a retry. A stored one can only have stopped being finite."""
         if contribution.stored is None:
             norm, largest = self._update_size(self._committed_state.fragments[contribution.fragment])
@@ -132,7 +125,7 @@ class ContributionBuilder:
         else:
             finite = self._replica_group.all(bool(torch.isfinite(contribution.stored.sum())))
             report = replace(contribution.report, finite=contribution.report.finite and finite)
-        return replace(contribution, report=replace(report, is_voter=is_voter))
+        return replace(contribution, report=report)
 
     def expect_rereading(self) -> None:
         """Note, before an outlier heals, that its next tokens are those of the update that it gives up."""

@@ -16,25 +16,23 @@ from dataclasses import replace
 from enum import Enum
 
 from elastic_train import runtime
-from elastic_train.diloco.common.commit import YesVote
-from elastic_train.diloco.common.peer_endpoint import NO_STATE, PeerEndpoint
-from elastic_train.diloco.common.peers import DonorOffer, Peers, by_slot
-from elastic_train.diloco.engine import NoPeerState, StateSource, Sync, SyncKind, SyncListener, TrainerHooks
+from elastic_train.diloco.common.connections import Connections
+from elastic_train.diloco.common.peers import DonorOffer, by_slot
+from elastic_train.diloco.engine import NoPeerState, StateSource, Sync, SyncKind, TrainerHooks
 from elastic_train.diloco.frozen import FROZEN, FROZEN_HASH, frozen_hash_of
 from elastic_train.diloco.interval import Interval
-from elastic_train.diloco.replica_group import ReplicaGroup
-from elastic_train.diloco.updates.committed_state import CommitId, CommittedState, contradicts, history_in
+from elastic_train.diloco.updates.committed_state import CommittedState, contradicts, history_in
+from elastic_train.diloco.updates.contribution import Contribution
 from elastic_train.diloco.updates.snapshot_publisher import INNER, OUTER, SnapshotPublisher, full_hash
 from elastic_train.diloco.updates.state_fetcher import StateFetcher
 from elastic_train.diloco.updates.state_in_memory import StateInMemory, StatePart, have_moments, have_outer
+from elastic_train.lighthouse.members import CommitId
 from elastic_train.peer_ckpt.client import Fetched
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.tensors.hashes import combine
 from elastic_train.tensors.shards import StateMismatch
 
 logger = logging.getLogger(__name__)
-
-_NO_SLOT = -1
 
 
 class CannotCatchUp(Enum):
@@ -53,34 +51,28 @@ class Healer:
 
     def __init__(
         self,
+        connections: Connections,
         *,
-        replica_group: ReplicaGroup,
-        peers: Peers,
-        peer_endpoint: PeerEndpoint,
         committed_state: CommittedState,
         interval: Interval,
         publisher: SnapshotPublisher,
         hooks: TrainerHooks,
-        sync_events: SyncListener,
-        timeout_s: float,
-        previous_snapshot: Snapshot | None = None,
     ) -> None:
-        """
-        Args:
-            timeout_s: timeout of one transfer, and of the search for a donor.
-            previous_snapshot: what this rank found in its memory file. Only the first heal considers it.
-        """
-        self._replica_group = replica_group
-        self._peers = peers
-        self._peer_endpoint = peer_endpoint
+        self._replica_group = connections.replica_group
+        self._peers = connections.peers
+        self._committer = connections.committer
+        self._sync_events = connections.sync_events
+        self._timeout_s = connections.settings.transfers.timeout_s
         self._committed_state = committed_state
         self._interval = interval
         self._publisher = publisher
         self._hooks = hooks
-        self._sync_events = sync_events
-        self._timeout_s = timeout_s
-        self._fetcher = StateFetcher(replica_group, peers, sync_events, on_wait=hooks.on_wait, timeout_s=timeout_s)
-        self._state_in_memory = StateInMemory.of(previous_snapshot)
+        self._fetcher = StateFetcher(
+            self._replica_group, self._peers, self._sync_events, on_wait=hooks.on_wait, timeout_s=self._timeout_s
+        )
+        memory = connections.memory
+        self._state_in_memory = StateInMemory.of(None if memory is None else memory.previous_snapshot)
+        """What this rank found in its memory file. Only the first heal considers it."""
 
     def find_donors(self, at_least: int, among: Sequence[int] | None) -> DonorOffer | None:
         """As ``StateFetcher.find_donors``."""
@@ -109,11 +101,13 @@ class Healer:
             if self._replica_group.broadcast_bool(runtime.monotonic() > deadline):
                 return None
 
-    def catch_up(self, offer: DonorOffer, last_vote: YesVote | None, merge_alpha: float) -> Sync | CannotCatchUp | None:
+    def catch_up(
+        self, offer: DonorOffer, votes: Mapping[CommitId, Contribution], merge_alpha: float
+    ) -> Sync | CannotCatchUp | None:
         """Load the outer state of peers that are ahead, and carry this replica's local updates over.
 
         Args:
-            last_vote: if the donors committed its candidate, their state includes its contribution.
+            votes: this replica's since its last commit. If one has committed, the donors' state has its contribution.
             merge_alpha: how much of the local updates then stays, if inner steps have overlapped with that vote.
 
         Returns:
@@ -133,15 +127,16 @@ class Healer:
         # history names the last commit in which this slot took part:
         #
         # - The one that this replica knows of. Then they have none of its pending updates, and all are carried over.
-        # - The candidate that it last voted for. It has aborted in doubt, but a peer had committed, and passed that on
-        #   before it died. To carry that contribution over would apply it twice.
+        # - One that it has voted for. The answer was lost with the registry, and the next one knew only of later
+        #   commits. To carry that contribution over would apply it twice.
         # - Another one, which the slot's previous incarnation made. This incarnation healed from an older snapshot and
         #   has read the same samples again. They cannot be taken out of its update, so it must drop that and heal.
-        included, last_commit = None, donor_history.get(self._peers.slot)
-        if last_vote is not None and last_commit == CommitId(last_vote.outer_step, last_vote.state_hash):
-            included = last_vote.contribution
-        elif last_commit != history.get(self._peers.slot):
+        last_commit = donor_history.get(self._peers.slot)
+        included = votes.get(last_commit) if last_commit is not None else None
+        if included is None and last_commit != history.get(self._peers.slot):
             return CannotCatchUp.PREDECESSOR
+        if not self._confirm(snapshot):
+            return None
         count = len(self._committed_state.fragments)
         # A fragment's local updates matter only if it syncs again before the run ends.
         fragments_to_sync = {step % count for step in range(offer.outer_step, interval.schedule.outer_steps)[:count]}
@@ -164,37 +159,31 @@ class Healer:
         return Sync(kind=SyncKind.CAUGHT_UP, outer_step=offer.outer_step, tokens=averaged, carried=carried)
 
     def _heal(self, offer: DonorOffer) -> Sync | None:
-        """Load the full state. Return None if the transfer failed on any rank."""
+        """Load the full state. Return None if the transfer failed on any rank, or the registry refuses it."""
         self._sync_events.on_heal_started(offer.slots, offer.outer_step)
-        self._peer_endpoint.loading = offer.outer_step
         began = runtime.monotonic()
-        state_in_memory = self._verify_moments(offer)
-        has_outer = state_in_memory is not None and have_outer(state_in_memory, offer, self._replica_group)
-        confirmer = self._find_confirmer(offer) if has_outer else _NO_SLOT
-        if has_outer and confirmer == _NO_SLOT:
-            # The registry learns of a commit only once its snapshot is published.
-            if (newer := self.find_donors(offer.outer_step + 1, None)) is not None:
-                return self._heal(newer)
-            logger.info("outer step %d in this host's memory is stale: no peer confirms it", offer.outer_step)
-        parts = self._fetch_missing(state_in_memory, offer, is_confirmed=confirmer != _NO_SLOT)
+        parts = self._fetch_missing(self._verify_moments(offer), offer)
         if parts is None or (frozen_bytes := self._match_frozen(parts[-1].snapshot, offer)) is None:
-            self._peer_endpoint.loading = NO_STATE
             return None
         self._state_in_memory = None
+        if not self._confirm(parts[-1].snapshot):
+            return None
         self._load(parts[0].snapshot, parts[-1].snapshot)
-        self._report(parts, frozen_bytes, confirmer, runtime.monotonic() - began)
+        self._report(parts, frozen_bytes, offer, runtime.monotonic() - began)
         self._interval.clear_pending()
         self._interval.begin(offer.outer_step)
         return Sync(kind=SyncKind.HEALED, outer_step=offer.outer_step)
 
-    def _fetch_missing(
-        self, state_in_memory: StateInMemory | None, offer: DonorOffer, *, is_confirmed: bool
-    ) -> list[StatePart] | None:
+    def _confirm(self, snapshot: Snapshot) -> bool:
+        return self._committer.confirm(CommitId(*snapshot.header["commit"]))
+
+    def _fetch_missing(self, state_in_memory: StateInMemory | None, offer: DonorOffer) -> list[StatePart] | None:
         """Fetch what the memory lacks, and stage the outer state. Return None if a transfer failed on any rank."""
         if state_in_memory is None:
             fetched = self._fetch(offer, [INNER, OUTER])
             return None if fetched is None else [StatePart.of(fetched)]
-        if is_confirmed and state_in_memory.outer is not None and self._stage_outer(state_in_memory.outer, offer):
+        has_outer = have_outer(state_in_memory, offer, self._replica_group)
+        if has_outer and state_in_memory.outer is not None and self._stage_outer(state_in_memory.outer, offer):
             return [state_in_memory.moments, state_in_memory.outer]
         # This overwrites the outer state in memory. The moments stay for the next offer, if it fails.
         self._state_in_memory = replace(state_in_memory, outer=None)
@@ -233,20 +222,20 @@ class Healer:
             raise NoPeerState("the state in place differs from the sender's: it was damaged on the way")
 
     def _report(
-        self, parts: Sequence[StatePart], frozen_bytes: Mapping[int, int], confirmer: int, duration_s: float
+        self, parts: Sequence[StatePart], frozen_bytes: Mapping[int, int], offer: DonorOffer, duration_s: float
     ) -> None:
         """Tell the donors and the log of a finished heal. The first part has the moments, the last the outer state."""
         moments, donor_bytes = parts[0], Counter(frozen_bytes)
         for part in parts:
             donor_bytes.update(part.donor_bytes)
-        primary = self._peers.slot if donor_bytes else confirmer
+        primary = self._peers.slot if donor_bytes else offer.slots[0]
         if donor_bytes and moments.primary is not None:
             primary = moments.primary.slot
             self._peers.notify_loaded(moments.primary, moments.outer_step)
         self._peers.release_donors()
         self._sync_events.on_heal_finished(
             primary,
-            donor_bytes or {confirmer: 0},
+            donor_bytes or {primary: 0},
             parts[-1].outer_step,
             duration_s + sum(part.duration_s for part in parts),
             moments.snapshot.header["whole_hash"],
@@ -278,12 +267,6 @@ class Healer:
             logger.warning("the moments in this host's memory are damaged on some rank")
         self._state_in_memory = None
         return None
-
-    def _find_confirmer(self, offer: DonorOffer) -> int:
-        """Return the slot of a donor that says itself that the offered state is current."""
-        confirmer = self._peers.find_confirming_donor(offer) if self._replica_group.rank == 0 else None
-        slot, _ = confirmer or (_NO_SLOT, 0)
-        return self._replica_group.broadcast_int(slot)
 
     def _stage_outer(self, outer: StatePart, offer: DonorOffer) -> bool:
         """Stage the outer state in memory. Return whether that of all ranks has the offer's hash."""

@@ -1,8 +1,8 @@
 """How many inner steps a replica trains before its next sync, where that differs from the schedule.
 
-- ``steps_until_sync``: with ``diloco.interval = "time"``, fast replicas train more steps than slow ones.
-- ``JoinerTiming``: a joiner stops before its peers arrive. Otherwise they would all wait for the rest of its step.
-- ``GraceTiming``: with ``diloco.grace_s`` peers do not wait long, so a slow replica or a joiner trains fewer steps.
+- With ``diloco.interval = "time"``, fast replicas train more steps than slow ones.
+- With ``diloco.grace_s`` the peers do not wait long, so a slow replica trains fewer steps.
+- A replica that has loaded a peer's state stops before its peers arrive. They would all wait for the rest of its step.
 """
 
 from __future__ import annotations
@@ -11,14 +11,9 @@ import math
 from collections.abc import Sequence
 
 from elastic_train import runtime
-from elastic_train.diloco.common.peer_endpoint import ExpectedSync, PeerEndpoint
-from elastic_train.diloco.common.peers import NO_PEER, Peers, PeerState
+from elastic_train.diloco.common.connections import Connections
 from elastic_train.diloco.common.reports import MemberReport, participants_of
 from elastic_train.diloco.interval import Interval
-from elastic_train.diloco.replica_group import ReplicaGroup
-
-_MARGIN = 0.25
-"""How much earlier than its peers a joiner plans to arrive, in inner steps."""
 
 
 class EmptyInterval(RuntimeError):
@@ -49,42 +44,10 @@ def steps_until_sync(step_s: Sequence[float], interval: int) -> list[int]:
     return [max(1, round(interval / (s * mean))) if s > 0 else interval for s in step_s]
 
 
-class JoinerTiming:
-    """One rank's estimate of when its peers reach their sync. A wrong one costs a wait, on either side."""
-
-    def __init__(self, interval: Interval, replica_group: ReplicaGroup, peers: Peers) -> None:
-        self._interval = interval
-        self._replica_group = replica_group
-        self._peers = peers
-        self._asked_for = -1
-        """The outer step of the last estimate."""
-        self._ask_again_at = 0.0
-
-    def ask_if_peers_arrive_soon(self) -> bool:
-        """Return whether the peers would arrive during another inner step. Every rank must call this."""
-        return self._replica_group.broadcast_bool(self._replica_group.rank == 0 and self._poll_peers_arrival())
-
-    def _poll_peers_arrival(self) -> bool:
-        outer_step, now = self._interval.outer_step, runtime.monotonic()
-        if (outer_step, now) < (self._asked_for, self._ask_again_at):
-            return False
-        left_s, step_s = self._peers.fetch_time_to_sync(outer_step)
-        spare_s = left_s - max(step_s, self._interval.pace_s)
-        # Asking at half the time that is left follows the peers' jitter with few requests.
-        self._asked_for, self._ask_again_at = outer_step, now + spare_s / 2
-        return step_s > 0 and spare_s < 0
-
-
-def _is_idle(reports: Sequence[MemberReport], slot: int) -> bool:
-    """Return whether ``slot`` is a participant, and no participant has trained since the last commit."""
-    participants = participants_of(reports)
-    return any(report.slot == slot for report in participants) and not any(report.tokens for report in participants)
-
-
 def steps_in_time(
     step_s: Sequence[float], quotas: Sequence[int], own_index: int, *, overlap: int, grace_s: float
 ) -> int | None:
-    """Return how many inner steps bring a slow member to the next sync by the time that the majority is there.
+    """Return how many inner steps bring a slow member to the next sync by the time that half of all are there.
 
     Args:
         step_s: each member's seconds per inner step; 0 where unknown.
@@ -97,80 +60,84 @@ def steps_in_time(
     timed = [(seconds, quota) for seconds, quota in zip(step_s, quotas, strict=True) if seconds]
     if not step_s[own_index]:
         return None
-    median = len(timed) // 2
-    majority_s = sorted(seconds * quota for seconds, quota in timed)[median]
-    if step_s[own_index] * quotas[own_index] <= majority_s + grace_s / 2:
+    median = (len(timed) - 1) // 2
+    half_s = sorted(seconds * quota for seconds, quota in timed)[median]
+    if step_s[own_index] * quotas[own_index] <= half_s + grace_s / 2:
         return None
     arrival_s = sorted(seconds * (quota - overlap) for seconds, quota in timed)[median]
     return min(int(arrival_s / step_s[own_index]), quotas[own_index])
 
 
-class GraceTiming:
-    """Fits one rank's intervals to its peers' syncs. All ranks of a replica call each method together."""
+class IntervalTiming:
+    """Fits one rank's intervals to its peers' syncs. A wrong estimate costs a wait, on either side.
 
-    def __init__(
-        self, grace_s: float, interval: Interval, replica_group: ReplicaGroup, peers: Peers, peer_endpoint: PeerEndpoint
-    ) -> None:
-        self._grace_s = grace_s
+    All ranks of a replica call each method together.
+    """
+
+    def __init__(self, connections: Connections, interval: Interval) -> None:
+        self._connections = connections
         self._interval = interval
-        self._replica_group = replica_group
-        self._peers = peers
-        self._peer_endpoint = peer_endpoint
-        self._is_joiner = True
-        """Whether this incarnation has not committed yet."""
-        self.has_rejoined = False
-        """Whether it has loaded a peer's state since its last commit."""
-        self._peers_sync: ExpectedSync | None = None
-        """From then on, on rank 0: when the peers reach their sync."""
+        self._asked_for = -1
+        """The outer step of the last estimate."""
+        self._ask_again_at = 0.0
 
-    def on_commit(self, step_s: Sequence[float], quotas: Sequence[int], own_index: int, overlap: int) -> None:
-        """Shorten the interval that has just begun, if this replica would be late. As for ``steps_in_time``."""
-        interval, self._peers_sync = self._interval, None
-        self._is_joiner = self.has_rejoined = False
-        steps = steps_in_time(step_s, quotas, own_index, overlap=overlap, grace_s=self._grace_s)
-        if steps is not None:
+    @property
+    def overlap(self) -> int:
+        """How many inner steps overlap with this interval's sync. The last has none: no sync would include them."""
+        interval, schedule = self._interval, self._interval.schedule
+        is_last = schedule.start(interval.outer_step + 1) == schedule.steps
+        return 0 if interval.is_shortened or is_last else self._connections.config.overlap_steps
+
+    @property
+    def early_s(self) -> float:
+        """At most how long before its peers this replica reaches its sync. That wait makes none of them late."""
+        interval = self._interval
+        skipped = interval.schedule.quota(interval.outer_step) - interval.done if interval.is_shortened else 0
+        return skipped * (interval.pace_s or math.inf) if skipped > 0 else 0.0
+
+    def begin(self, outer_step: int, participants: Sequence[MemberReport]) -> None:
+        """Begin the interval after a commit, with this replica's quota of inner steps."""
+        interval, config = self._interval, self._connections.config
+        interval.begin(outer_step)
+        length, overlap = interval.quota, self.overlap
+        step_s, quotas = [report.step_us / 1e6 for report in participants], [length] * len(participants)
+        if config.interval == "time" and length:
+            quotas = [max(share, overlap + 1) for share in steps_until_sync(step_s, length)]
+        own_index = [report.slot for report in participants].index(self._connections.settings.slot)
+        interval.end_after(quotas[own_index])
+        if config.grace_s is None:
+            return
+        if (steps := steps_in_time(step_s, quotas, own_index, overlap=overlap, grace_s=config.grace_s)) is not None:
             # A step that outlasts an interval misses syncs, which could be those of the same fragment every time.
             has_pending_tokens = any(map(interval.pending_tokens_of, range(interval.schedule.fragments)))
             interval.shorten_to(steps or int(not has_pending_tokens))
 
-    def check_trained(self, reports: Sequence[MemberReport], slot: int) -> None:
+    def check_trained(self, reports: Sequence[MemberReport]) -> None:
         """Raise ``EmptyInterval`` if all participants skipped their steps to meet peers that did not come."""
         interval = self._interval
-        if interval.is_shortened and interval.schedule.quota(interval.outer_step) and _is_idle(reports, slot):
+        if not (interval.is_shortened and interval.schedule.quota(interval.outer_step)):
+            return
+        tokens = {report.slot: report.tokens for report in participants_of(reports)}
+        if self._connections.settings.slot in tokens and not any(tokens.values()):
             raise EmptyInterval("no replica has trained since the last sync")
 
-    def on_step_ended(self, *, has_quorum: bool) -> PeerState | None:
-        """Return a peer that has gone on without this replica, if one has reported so.
+    def publish_next_sync(self) -> None:
+        """Tell joiners when this replica reaches its sync, unless it goes by its peers itself."""
+        interval = self._interval
+        step_s = 0.0 if interval.is_shortened else interval.pace_s
+        self._connections.endpoint.expect_sync(interval.quota - self.overlap - interval.done, step_s)
 
-        The interval after a peer's state ends here if no further step fits, or if its request has got a quorum.
-        """
-        at_least, newest = self._interval.outer_step + 1, None
-        if self._replica_group.rank == 0 and self._peers.has_reached(at_least):
-            newest = self._peers.find_newest(at_least)
-        is_timed = self._interval.is_shortened and self._peers_sync is not None
-        is_over = is_timed and (has_quorum or not self._steps_that_fit())
-        ends, *ints = self._replica_group.broadcast([int(is_over), *(newest or NO_PEER).to_ints()]).wait()
-        if ends:
-            self._interval.end_after(0)
-        ahead = PeerState.from_ints(ints)
-        return ahead if ahead != NO_PEER else None
+    def ask_if_peers_arrive_soon(self) -> bool:
+        """Return whether the peers would arrive during another inner step."""
+        group = self._connections.replica_group
+        return group.broadcast_bool(group.rank == 0 and self._poll_peers_arrival())
 
-    def on_state_loaded(self, *, has_requested: bool) -> None:
-        """After loading a peer's state, end the interval before the peers end theirs: they will not wait.
-
-        It gets no inner step if the last such estimate has failed, or if a quorum would wait for that step because a
-        request is pending. Only a joiner trains on with one: it is not known to be slow, and would idle an interval.
-        """
-        self._peers_sync = None
-        if self._replica_group.rank == 0 and (self._is_joiner if has_requested else not self.has_rejoined):
-            left_s, step_s = self._peers.fetch_time_to_sync(self._interval.outer_step)
-            self._peers_sync = ExpectedSync(runtime.monotonic() + left_s, step_s) if step_s else None
-        self._interval.shorten_to(self._replica_group.broadcast_int(self._steps_that_fit()))
-        self.has_rejoined = True
-        self._peer_endpoint.set_at_sync(has_requested)
-
-    def _steps_that_fit(self) -> int:
-        if self._peers_sync is None:
-            return 0
-        at, step_s = self._peers_sync
-        return max(0, int((at - runtime.monotonic()) / max(step_s, self._interval.pace_s) - _MARGIN))
+    def _poll_peers_arrival(self) -> bool:
+        outer_step, now = self._interval.outer_step, runtime.monotonic()
+        if (outer_step, now) < (self._asked_for, self._ask_again_at):
+            return False
+        left_s, step_s = self._connections.peers.fetch_time_to_sync(outer_step)
+        spare_s = left_s - max(step_s, self._interval.pace_s)
+        # Asking at half the time that is left follows the peers' jitter with few requests.
+        self._asked_for, self._ask_again_at = outer_step, now + spare_s / 2
+        return step_s > 0 and spare_s < 0

@@ -3,8 +3,8 @@
 The prefetch replaces the two sections one by one, so each has its own header and its own donors. The inner moments are
 local to a replica and change slowly. They may be somewhat older than the outer state, as they are after a catch-up.
 
-A joiner skips the transfer if the registry offers this outer step and hash, a donor confirms them, and the tensors of
-all ranks still have their hashes. If only the outer state fails these checks, it keeps the moments.
+A joiner skips the transfer if the registry offers this outer step and hash, and the tensors of all ranks still have
+their hashes. If only the outer state fails these checks, it keeps the moments.
 """
 
 from __future__ import annotations

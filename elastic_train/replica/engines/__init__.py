@@ -2,7 +2,6 @@
 
 - ``builder``: what an engine's folder implements, and what it gets from the rank
 - ``factory``: chooses the builder of a config
-- ``manager``: membership at the Lighthouse through torchft's Manager, for all engines
 - ``elastic``: the default engine's connection to a rank; its algorithm is ``diloco/``
 - ``torchft``: torchft's own DiLoCo, the baseline of the benchmarks
 

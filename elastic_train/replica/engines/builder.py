@@ -5,17 +5,20 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from functools import partial
 
 import torch
 import torch.distributed as dist
 
 from elastic_train import titan_fixes
+from elastic_train.config import DilocoConfig
 from elastic_train.data.loader import Batch
+from elastic_train.device import Device
 from elastic_train.diloco.engine import FaultHook, OuterSync, Sync
 from elastic_train.events import EventWriter
-from elastic_train.exchange.reconfigurable_group import Group
+from elastic_train.exchange.libraries import accelerator_library
+from elastic_train.exchange.reconfigurable_group import Ended, Group, none_ended
 from elastic_train.replica.checkpoint.content import OuterContent
-from elastic_train.replica.engines.manager import make_group
 from elastic_train.replica.incarnation import Incarnation
 from elastic_train.replica.rank_context import RankContext
 from elastic_train.replica.titan.step_parts import StepParts
@@ -41,6 +44,25 @@ class LoopCallbacks:
     """Holds each batch back until all ranks have theirs (``DataGate``)."""
     counts_data: bool
     """False on all but one of the ranks that read the same batches."""
+
+
+def make_group(config: DilocoConfig, device: Device, torch_device: torch.device, ended: Ended = none_ended) -> Group:
+    """Make the group of one rank with its peers.
+
+    Args:
+        torch_device: the rank's own accelerator.
+        ended: as for ``Group``.
+
+    Raises:
+        ConfigError: ``diloco.backend`` cannot be used here.
+    """
+    # Under torchft's engine no rendezvous comes before the set-up, so members may reach it late.
+    connect_s = config.connect_timeout_s if not config.traits.heals_in_quorum else config.timeout_s
+    group = partial(Group, connect_s=connect_s, timeout_s=config.timeout_s, ended=ended)
+    if config.backend != "nccl":
+        return group()
+    library = accelerator_library(device.kind, torch_device, overlaps=config.overlaps)
+    return group(library=library, device=torch_device, spare=True)
 
 
 class EngineBuilder(ABC):

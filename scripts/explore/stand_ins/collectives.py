@@ -171,7 +171,6 @@ class GlooCommunicator:
         pairs, own = self._pairs, operation.tensor.clone()
         is_scattered = operation.kind is Collective.ALL_TO_ALL
         number = pairs.send(own.view(len(pairs.members), -1).__getitem__ if is_scattered else lambda rank: own)
-        pairs.process.on_sent()
         parts = pairs.receive(number)
         if any(part.shape != parts[0].shape for part in parts):
             KERNEL.on_crash(f"the members of a group have started different operations: {operation.kind}")

@@ -11,6 +11,7 @@ from typing import Any, Self
 from urllib.parse import parse_qsl
 
 from elastic_train.lighthouse.registry_link import LINK_ROUTE, Call
+from elastic_train.lighthouse.registry_link_server import REPORTS
 from elastic_train.lighthouse.versioned_state import VersionedState
 from elastic_train.net.http_client import RequestFailed, RequestRefused
 from elastic_train.net.http_server import BadRequest
@@ -24,8 +25,6 @@ _CONNECT_S = 5.0
 _FIRST_PAUSE_S = 0.1
 _LONGEST_PAUSE_S = 2.0
 _PUSH_S = 0.002
-_REPORTS = ("/progress", "/readiness", "/heartbeat", "/held", "/taken")
-"""Their answers do not bring the changes along."""
 
 
 class Request:
@@ -167,6 +166,8 @@ class Link:
             self._wake.set(None)
         else:
             self._end.send_call(call, future)
+        if target == "/vote":
+            self.process.on_sent()
         return future
 
     def close(self) -> None:
@@ -277,7 +278,7 @@ class LinkServer:
         self._answer = answer
         self._ends: list[_LinkEnd] = []
         self._is_push_due = False
-        state.on_change = self._on_change
+        state.listeners.append(self._on_change)
 
     def adopt(self, end: _LinkEnd) -> None:
         end.server = self
@@ -290,7 +291,7 @@ class LinkServer:
 
     def serve(self, end: _LinkEnd, call: Call, future: Future[Any] | None) -> None:
         def reply(result: Future[Any]) -> None:
-            if call.target not in _REPORTS:
+            if call.target not in REPORTS:
                 self._push(end)
             if future is not None:
                 end.send_back(lambda _: end.is_broken or end.link.on_result(future, result), None)

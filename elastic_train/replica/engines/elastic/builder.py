@@ -1,4 +1,4 @@
-"""Builds the elastic engine (``diloco/updates/engine.py``) on a rank, and makes the replica a member at the Lighthouse."""
+"""Builds the elastic engine (``diloco/``) on a rank."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from functools import partial
 import torch
 import torch.distributed as dist
 import xxhash
-from torchft.manager import MANAGER_ADDR_KEY
 
-from elastic_train import runtime, titan_fixes
+from elastic_train import titan_fixes
 from elastic_train.config import digest
 from elastic_train.config.optimizer_checks import rounds_stochastically
 from elastic_train.device import numa_node_of
+from elastic_train.diloco.common.commit import HeldCommit
 from elastic_train.diloco.common.connections import Connections
 from elastic_train.diloco.common.group_planner import GroupPlanner
 from elastic_train.diloco.common.pipeline import working_device
-from elastic_train.diloco.common.quorum import QuorumRequest, await_members
+from elastic_train.diloco.common.quorum import LighthouseSettings, QuorumRequest
 from elastic_train.diloco.common.settings import EngineSettings, TransferSettings
-from elastic_train.diloco.engine import LoopHooks, OuterSync, SyncFailed
+from elastic_train.diloco.engine import LoopHooks, OuterSync
 from elastic_train.diloco.frozen import FrozenParameters
 from elastic_train.diloco.gradients.engine import GradientEngine
 from elastic_train.diloco.gradients.model_state import ModelState
@@ -29,14 +29,13 @@ from elastic_train.diloco.updates.outer_state import flatten, split
 from elastic_train.diloco.updates.snapshot_publisher import OUTER
 from elastic_train.events import EventWriter
 from elastic_train.exchange.reconfigurable_group import Group
-from elastic_train.lighthouse.members import JoinStage, Member
+from elastic_train.lighthouse.members import CommitId, JoinStage, Member
 from elastic_train.lighthouse.registry_client import RegistryClient
-from elastic_train.net.outage import OutageLogger
 from elastic_train.net.tls import tls_of
 from elastic_train.peer_ckpt.shared_memory import open_memory
 from elastic_train.replica.accelerator_checks import rounding_of
 from elastic_train.replica.checkpoint.content import OuterContent, fill_fragments
-from elastic_train.replica.engines.builder import EngineBuilder, LoopCallbacks
+from elastic_train.replica.engines.builder import EngineBuilder, LoopCallbacks, make_group
 from elastic_train.replica.engines.elastic.adapter import ElasticAdapter
 from elastic_train.replica.engines.elastic.gradient_adapter import GradientAdapter
 from elastic_train.replica.engines.elastic.prefetch_process import (
@@ -44,15 +43,6 @@ from elastic_train.replica.engines.elastic.prefetch_process import (
     finish_on_all_ranks,
     prefetches,
     start_prefetch,
-)
-from elastic_train.replica.engines.manager import (
-    ManagerAddress,
-    RegistryHeartbeat,
-    ended_among,
-    heartbeat_period_s,
-    make_group,
-    make_manager,
-    send_heartbeat,
 )
 from elastic_train.replica.incarnation import Incarnation
 from elastic_train.replica.rank_context import RankContext
@@ -67,7 +57,7 @@ class ElasticBuilder(EngineBuilder):
     """A joiner fetches its state and connects its group while the model is built."""
 
     _prefetch: PrefetchProcess | None
-    _registry: RegistryClient
+    _held: HeldCommit
     _group_planner: GroupPlanner
 
     def prepare(self, incarnation: Incarnation, events: EventWriter) -> None:
@@ -75,12 +65,15 @@ class ElasticBuilder(EngineBuilder):
 
     def make_group(self, context: RankContext) -> Group:
         incarnation, config = context.incarnation, context.config
-        self._registry = RegistryClient(incarnation.registry_for_ranks, incarnation.token, tls=tls_of(config.peer_ckpt))
-        group = make_group(config.diloco, titan_fixes.DEVICE, context.device, self._registry.fetch_vacant_slots)
+        registry = RegistryClient(incarnation.registry_for_ranks, incarnation.token, tls=tls_of(config.peer_ckpt))
+        member, start = Member(incarnation.slot, incarnation.number), CommitId(context.schedule.first)
+        # Before the replica is ready: from then on a restarted registry waits for its report.
+        self._held = HeldCommit(registry, member, context.rank, None if incarnation.joining else start)
+        group = make_group(config.diloco, titan_fixes.DEVICE, context.device, registry.fetch_vacant_slots)
         self._group_planner = GroupPlanner(
             group.prepared,
-            self._registry,
-            member=Member(incarnation.slot, incarnation.number),
+            registry,
+            member=member,
             rank=context.rank,
             host=incarnation.host,
             is_enabled=config.diloco.prepare_groups,
@@ -134,31 +127,44 @@ class ElasticBuilder(EngineBuilder):
         rounding = rounding_of(config.diloco, titan_fixes.DEVICE, compute_device)
         logger.info("this rank computes the outer step on %s; all replicas must have %s", compute_device, rounding)
         muons = [optimizer for optimizer in state.optimizers if isinstance(optimizer, Muon)]
+        registry = self._held.registry
+        request = QuorumRequest(
+            LighthouseSettings(
+                address=incarnation.lighthouse_for_ranks,
+                member=self._held.member,
+                token=incarnation.token,
+                connect_timeout_s=config.diloco.connect_timeout_s,
+                sends_heartbeats=not config.relays_heartbeats,
+            ),
+            replica_group=context.replica_group,
+            store=store,
+            group=group,
+            is_dead=lambda slot, number: registry.membership.is_dead(slot, number),  # noqa: PLW0108
+        )
         return Connections(
             EngineSettings(
                 slot=incarnation.slot,
                 incarnation=incarnation.number,
                 host=incarnation.host,
-                registry=incarnation.registry_for_ranks,
+                lighthouse=incarnation.lighthouse,
                 token=incarnation.token,
                 config_digest=xxhash.xxh3_64_intdigest(f"{digest(config)} {rounding}".encode()) >> 1,
                 transfers=TransferSettings.of(config.peer_ckpt),
                 snapshots=config.peer_ckpt.snapshots,
                 channel_device=group.device if config.peer_ckpt.transport == "process_group" else None,
                 tls=tls_of(config.peer_ckpt),
-                watchdog_s=config.recovery.hang_timeout_s + config.recovery.silence_timeout_s,
                 quorums_before=incarnation.quorums_before,
                 largest_step=max([1.0, *(muon.largest_step() for muon in muons)]),
             ),
             config=config.diloco,
             replica_group=context.replica_group,
             group=group,
-            make_quorum_request=partial(_make_quorum_request, context, hooks, self._registry, group, store),
+            request=request,
+            held=self._held,
             hooks=hooks,
             sync_events=context.sync_events,
             pin_memory=titan_fixes.DEVICE.pins_memory,
             memory=open_memory(memory_file, pin=titan_fixes.DEVICE.pins_memory, node=numa_node_of(context.device)),
-            registry=self._registry,
             group_planner=self._group_planner,
             frozen=FrozenParameters(state.model_parts),
         )
@@ -192,61 +198,3 @@ def _build_diloco(
         fill_fragments(fragments, state.model_parts, restored)
     recent = None if restored is None else restored.recent
     return ElasticEngine(connections, schedule=context.schedule, fragments=fragments, hooks=hooks, recent=recent)
-
-
-def _make_quorum_request(
-    context: RankContext, hooks: LoopHooks, registry: RegistryClient, group: Group, store: dist.TCPStore
-) -> QuorumRequest:
-    """Make the replica a member: from here on it sends heartbeats, and its peers wait for it."""
-    incarnation, config = context.incarnation, context.config
-    address = ManagerAddress.of(incarnation, rank=context.rank, ranks=context.replica_group.ranks)
-    if address.rank == 0:
-        # A replica that was late at the start had a Manager before, which its other ranks must not find.
-        store.delete_key(MANAGER_ADDR_KEY)
-    _await_lighthouse(context, hooks, address)
-    heartbeat = RegistryHeartbeat(registry, address, incarnation.number, config.lighthouse.heartbeat_timeout_ms)
-    if address.rank == 0 and config.relays_heartbeats:
-        heartbeat.start()
-    try:
-        manager = make_manager(
-            address,
-            config=config.diloco,
-            min_replicas=config.lighthouse.min_replicas,
-            store=store,
-            group=group,
-            heartbeat_s=heartbeat_period_s(config),
-        )
-    except (RuntimeError, TimeoutError) as error:
-        # The Lighthouse may have gone since it answered. That must not count as a fault of the code or the data.
-        raise dist.DistNetworkError(f"torchft's Manager could not be set up: {error}") from error
-    return QuorumRequest(
-        manager,
-        partial(
-            await_members,
-            rank=address.rank,
-            ended=partial(ended_among, registry),
-            timeout_s=config.diloco.connect_timeout_s,
-            run=address.run,
-            own_store=store,
-            prepared=group.prepared,
-        ),
-        heartbeat.stop,
-    )
-
-
-def _await_lighthouse(context: RankContext, hooks: LoopHooks, address: ManagerAddress) -> None:
-    """Retry a heartbeat until the Lighthouse answers. No Manager can be built while the Lighthouse is down."""
-    diloco = context.config.diloco
-    deadline, outage = runtime.monotonic() + diloco.quorum_timeout_s, OutageLogger("the Lighthouse", logger)
-    public_address = context.incarnation.lighthouse
-    context.sync_events.on_wait("the Lighthouse", lambda: f"{public_address} does not answer")
-    while True:
-        hooks.on_wait()
-        answered = context.rank == 0 and send_heartbeat(address, diloco)
-        if context.replica_group.broadcast_bool(answered):
-            outage.record_success()
-            context.sync_events.on_wait_ended()
-            return
-        outage.record_failure(public_address)
-        if context.replica_group.any(runtime.monotonic() > deadline):
-            raise SyncFailed("the sync coordinator did not answer within diloco.quorum_timeout_s")

@@ -11,12 +11,10 @@ from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.net.tls import tls_of
 from elastic_train.replica.checkpoint.content import OuterContent
 from elastic_train.replica.engines.builder import EngineBuilder, LoopCallbacks
-from elastic_train.replica.engines.manager import (
-    ManagerAddress,
-)
 from elastic_train.replica.engines.torchft.engine import SyncHooks, TorchftEngine
 from elastic_train.replica.engines.torchft.manager import (
     HealingHooks,
+    ManagerAddress,
     ManagerQuorum,
     ReplicaManager,
     make_healing_manager,

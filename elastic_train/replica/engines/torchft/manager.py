@@ -5,25 +5,53 @@ torchft does not expose a quorum's result. Here the last quorum is a value that 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
 import torch.distributed as dist
+import torchft.manager
 from torchft.checkpointing import CheckpointTransport
+from torchft.coordination import LighthouseClient
 from torchft.manager import REPLICA_ID_KEY, Manager
 
 from elastic_train.config import DilocoConfig
+from elastic_train.diloco.common.quorum import StrangerInQuorum
 from elastic_train.diloco.engine import COLD_START_STEP, FaultHook
 from elastic_train.exchange.reconfigurable_group import Group
-from elastic_train.replica.engines.manager import (
-    ManagerAddress,
-    listen_at,
-    manager_settings,
-    send_heartbeat_as,
-    slot_of,
-)
+from elastic_train.lighthouse.members import replica_name
+from elastic_train.replica.incarnation import Incarnation
+
+
+def slot_of(replica_id: str) -> int:
+    """Return the slot in a torchft replica id (``replica_<slot>:<id of the Manager>``).
+
+    Raises:
+        StrangerInQuorum: the id has another form.
+    """
+    if (name := re.fullmatch(r"replica_([0-9]{1,9})", replica_id.partition(":")[0])) is None:
+        raise StrangerInQuorum(replica_id)
+    return int(name[1])
+
+
+@dataclass(frozen=True, kw_only=True)
+class ManagerAddress:
+    """A rank's slot, its position in the replica, and the addresses that its Manager needs."""
+
+    slot: int
+    rank: int
+    ranks: int
+    lighthouse: str
+    host: str
+    """Name under which peers reach this replica's manager."""
+
+    @classmethod
+    def of(cls, incarnation: Incarnation, *, rank: int, ranks: int) -> ManagerAddress:
+        lighthouse = incarnation.lighthouse_for_ranks
+        return cls(slot=incarnation.slot, rank=rank, ranks=ranks, lighthouse=lighthouse, host=incarnation.host)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -125,7 +153,8 @@ def make_healing_manager(
     on_quorum: Callable[[ManagerQuorum], None],
 ) -> ReplicaManager:
     """Build this rank's Manager for the torchft engine. It starts heartbeats, so survivors may wait for it."""
-    with listen_at(address.host):
+    connect_timeout = timedelta(seconds=config.connect_timeout_s)
+    with _listen_at(address.host):
         manager = ReplicaManager(
             hook=hook,
             on_quorum=on_quorum,
@@ -137,10 +166,37 @@ def make_healing_manager(
             quorum_timeout=timedelta(seconds=config.quorum_timeout_s),
             checkpoint_transport=healing.transport,
             quorum_retries=config.quorum_retries,
-            **manager_settings(address, config, min_replicas, store, group),
+            pg=group,
+            min_replica_size=min_replicas,
+            connect_timeout=connect_timeout,
+            rank=address.rank,
+            world_size=address.ranks,
+            store_addr=store.host,
+            store_port=store.port,
+            replica_id=replica_name(address.slot),
+            hostname=address.host,
+            port=config.manager_port,
+            init_sync=False,
         )
     manager.load_state_dict({"step": healing.first_step, "batches_committed": 0})
     if address.rank == 0:
         # The first heartbeat, under the id that torchft has chosen.
-        send_heartbeat_as(address, config, store.get(REPLICA_ID_KEY).decode())
+        client = LighthouseClient(address.lighthouse, connect_timeout=connect_timeout)
+        client.heartbeat(store.get(REPLICA_ID_KEY).decode(), connect_timeout)
     return manager
+
+
+@contextmanager
+def _listen_at(host: str) -> Iterator[None]:
+    """Bind a Manager built in this block to one address. torchft would bind it to all."""
+    original = torchft.manager.ManagerServer
+
+    def serve(*, bind: str, **settings: Any) -> Any:
+        bind_host = f"[{host}]" if ":" in host else host
+        return original(bind=f"{bind_host}:{bind.rpartition(':')[2]}", **settings)
+
+    torchft.manager.ManagerServer = serve
+    try:
+        yield
+    finally:
+        torchft.manager.ManagerServer = original

@@ -1,0 +1,61 @@
+"""A rank's side of the grace window (``lighthouse/grace_window.py``): it gives up an attempt that has a late member."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+from elastic_train import runtime
+from elastic_train.diloco.common.peer_collectives import PeerGroup
+from elastic_train.diloco.common.quorum import QuorumRequest, name_replicas
+
+_REPORTS_PER_WINDOW = 4
+
+
+class GraceTimer:
+    """A thread that tells the registry for how long its rank has waited, until ``close``."""
+
+    def __init__(
+        self,
+        grace_s: float | None,
+        request: QuorumRequest,
+        peer_group: PeerGroup,
+        *,
+        awaits_verdict: Callable[[], bool],
+        report: Callable[[float | None], tuple[int, ...]],
+    ) -> None:
+        """
+        Args:
+            grace_s: None: it does nothing.
+            report: sends ``WaitReport.waited_s``, and returns the slots that are late.
+        """
+        self.expects_peers_at = math.inf
+        """The monotonic time from which a wait counts. The engine sets it while the trainer's thread is in a sync."""
+        self._request = request
+        self._peer_group = peer_group
+        self._awaits_verdict = awaits_verdict
+        self._report = report
+        self._closed = runtime.Event()
+        if grace_s is not None:
+            runtime.Thread(target=self._run, args=(grace_s,), name="grace window", daemon=True).start()
+
+    def close(self) -> None:
+        self._closed.set()
+
+    def _run(self, grace_s: float) -> None:
+        request, period_s = self._request, grace_s / _REPORTS_PER_WINDOW
+        while not self._closed.wait(min(period_s, left_s) if (left_s := grace_s - self._waited_s()) > 0 else period_s):
+            # A thread that hangs anywhere else waits for no peer, so its replica falls silent.
+            awaits_quorum = request.pending and not request.is_answered
+            if not (awaits_quorum or self._peer_group.is_busy or self._awaits_verdict()):
+                continue
+            quorum, waited_s = request.quorum, self._waited_s()
+            late = self._report(waited_s if waited_s >= 0 else None)
+            if quorum is None or quorum is not request.quorum or self._waited_s() < grace_s:
+                continue
+            if slots := [member.slot for member in quorum.members if member.slot in late]:
+                request.give_up(f"{name_replicas(slots)} kept the others waiting for diloco.grace_s")
+
+    def _waited_s(self) -> float:
+        """Return the time since the last progress. A failed attempt is none, so a hang costs only one window."""
+        return runtime.monotonic() - max(self.expects_peers_at, self._peer_group.completed_at)

@@ -1,0 +1,200 @@
+"""The commit log: the one place that decides whether an outer step has happened.
+
+It keeps one invariant: the state of every living replica is a commit of this log. Its last commit is the *head*.
+``docs/design.md`` has the argument, and ``scripts/commit_model.pml`` a model of it. The rules, and where they are:
+
+1. An attempt commits if all its participants vote for one hash, and its parent is the head (``vote``).
+2. A replica takes a state, its own candidate or a peer's copy, only once that is confirmed (``vote``, ``confirm``).
+3. After a restart, and when no living replica holds the head, a new *epoch* begins. The log confirms nothing until
+   every replica has reported its commit or is known dead. The newest of them is then the head (``_begin_epoch``).
+4. A replica that has reported for an epoch ignores the answers of earlier ones (``diloco/common/commit.py``).
+
+No rule uses a clock, or depends on which replicas a quorum has.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+
+from elastic_train import runtime
+from elastic_train.lighthouse.members import CommitId, Epoch, Holding, Member, Outcome, Verdict, Vote
+
+logger = logging.getLogger(__name__)
+
+_KEPT_COMMITS = 1 << 14
+"""A joiner that asks for an older one fetches a newer state."""
+
+
+@dataclass
+class _Attempt:
+    """The votes on a child of the head."""
+
+    hashes: dict[Member, int] = field(default_factory=dict)
+    answers: list[runtime.Future[Verdict]] = field(default_factory=list)
+    refusal: Verdict | None = None
+
+
+class CommitLog:
+    """Decides the commits of a run. Its callers must not be known dead, and must not call it at the same time."""
+
+    def __init__(self, restarts: int, replicas: Iterable[Member], on_epoch: Callable[[Epoch], None]) -> None:
+        """
+        Args:
+            restarts: of the registry so far.
+            replicas: all that may have taken a state from an earlier registry.
+            on_epoch: tells the replicas of a new epoch.
+        """
+        self.epoch = Epoch(restarts, 0)
+        self.head: CommitId | None = None
+        """None while the replicas report, and if none of them has a state."""
+        self.holders: set[Member] = set()
+        """The living replicas that have the head, or will as soon as they get their answer."""
+        self.unreported: set[Member] = set()
+        """The living replicas that have not reported in this epoch."""
+        self._on_epoch = on_epoch
+        self._commits: dict[int, CommitId] = {}
+        """By outer step."""
+        self._attempts: dict[CommitId, _Attempt] = {}
+        self._replicas = set(replicas)
+        self._reported: dict[Member, CommitId | None] = {}
+        self._postponed: list[runtime.Future[Verdict]] = []
+        self._begin_epoch()
+
+    def admits(self, commit: CommitId) -> bool:
+        """Return whether a replica may take a copy of that commit. If no replica has a state, any one will do."""
+        return not self.unreported and (self.head is None or self._has(commit))
+
+    def vote(self, vote: Vote) -> runtime.Future[Verdict]:
+        """Count a vote, and answer once its attempt is decided. The same vote may come any number of times."""
+        if (postponed := self._postpone(vote.member, vote.epoch)) is not None:
+            return postponed
+        if self._has(vote.commit):
+            if vote.state_hash is not None and vote.commit == self.head:
+                self.holders.add(vote.member)
+            return _answered(Outcome.COMMITTED)
+        if vote.parent != self.head:
+            return _answered(Outcome.STALE)
+        attempt, answer = self._attempts.setdefault(vote.commit, _Attempt()), runtime.Future[Verdict]()
+        attempt.answers.append(answer)
+        if vote.state_hash is not None:
+            attempt.hashes[vote.member] = vote.state_hash
+        if vote.gives_up:
+            attempt.refusal = attempt.refusal or Verdict(Outcome.ABORTED)
+        if attempt.refusal is None and len(attempt.hashes) == vote.participants:
+            self._decide(vote.commit, attempt)
+        if attempt.refusal is not None:
+            _answer_all(attempt.answers, attempt.refusal)
+        return answer
+
+    def confirm(self, holding: Holding) -> runtime.Future[Verdict]:
+        """Answer whether a replica may take the copy that it has fetched."""
+        if (postponed := self._postpone(holding.member, holding.epoch)) is not None:
+            return postponed
+        if holding.commit is None or not self.admits(holding.commit):
+            return _answered(Outcome.STALE)
+        self.report(holding)
+        return _answered(Outcome.COMMITTED)
+
+    def report(self, holding: Holding) -> None:
+        """Record what a replica holds: at the start of an epoch, and when that changes without an answer from here."""
+        member, commit = holding.member, holding.commit
+        self._replicas.add(member)
+        if holding.epoch != self.epoch:
+            return
+        if self.unreported:
+            self._reported[member] = commit
+            self.unreported.discard(member)
+            self._rebuild_if_reported()
+            return
+        if self.head is None and commit is not None:
+            self._append(commit, ())
+        (self.holders.add if commit is not None and commit == self.head else self.holders.discard)(member)
+        self._check_head()
+
+    def remove_dead(self, is_dead: Callable[[int, int], bool]) -> None:
+        """Stop counting on the replicas of which no process is left."""
+        dead = {member for member in self._replicas if is_dead(*member)}
+        self._replicas -= dead
+        self.holders -= dead
+        if self.unreported:
+            self.unreported -= dead
+            self._rebuild_if_reported()
+        else:
+            self._check_head()
+
+    def _has(self, commit: CommitId) -> bool:
+        return self._commits.get(commit.outer_step) == commit
+
+    def _postpone(self, member: Member, epoch: Epoch) -> runtime.Future[Verdict] | None:
+        """Return an answer that has the replica ask again, unless it asks in this epoch and the head is known."""
+        self._replicas.add(member)
+        if epoch != self.epoch:
+            return _answered(Outcome.UNDECIDED)
+        if not self.unreported:
+            return None
+        self._postponed.append(answer := runtime.Future[Verdict]())
+        return answer
+
+    def _decide(self, commit: CommitId, attempt: _Attempt) -> None:
+        """Commit or refuse an attempt on which all participants have voted."""
+        counts = Counter(attempt.hashes[member] for member in sorted(attempt.hashes))
+        # The lowest slot breaks a tie.
+        state_hash = max(counts, key=counts.__getitem__)
+        if len(counts) > 1:
+            attempt.refusal = Verdict(Outcome.MISMATCH, state_hash)
+            return
+        logger.debug("%s follows %s, with the hash %x of %s", commit, self.head, state_hash, attempt.hashes.keys())
+        self._append(commit, self._replicas.intersection(attempt.hashes))
+        _answer_all(attempt.answers, Verdict(Outcome.COMMITTED))
+        self._end_attempts(Outcome.STALE)
+
+    def _append(self, commit: CommitId, holders: Iterable[Member]) -> None:
+        self._commits[commit.outer_step] = self.head = commit
+        self._commits.pop(commit.outer_step - _KEPT_COMMITS, None)
+        self.holders = set(holders)
+
+    def _end_attempts(self, outcome: Outcome) -> None:
+        attempts, self._attempts = self._attempts, {}
+        for attempt in attempts.values():
+            _answer_all(attempt.answers, Verdict(outcome))
+
+    def _check_head(self) -> None:
+        if self.head is not None and not self.holders:
+            self._begin_epoch()
+
+    def _begin_epoch(self) -> None:
+        """Forget the log, and ask every replica what it holds.
+
+        No timeout may end that wait. Say replica 1 alone has committed outer step 8, and stalls. If the log went on
+        from replica 0's outer step 7, there would be a second outer step 8 when replica 1 wakes up.
+        """
+        self.epoch = Epoch(self.epoch.restarts, self.epoch.number + 1)
+        self.head, self.holders, self._commits = None, set(), {}
+        self.unreported, self._reported = set(self._replicas), {}
+        self._on_epoch(self.epoch)
+        self._end_attempts(Outcome.UNDECIDED)
+
+    def _rebuild_if_reported(self) -> None:
+        """By the invariant all reported commits are of one log, so the newest has all others before it."""
+        if self.unreported:
+            return
+        held = {member: commit for member, commit in self._reported.items() if commit and member in self._replicas}
+        self._commits = {commit.outer_step: commit for commit in sorted(held.values())}
+        self.head = max(held.values(), default=None)
+        self.holders = {member for member, commit in held.items() if commit == self.head}
+        logger.info("in %s the head is %s, which %d replicas hold", self.epoch, self.head, len(self.holders))
+        _answer_all(self._postponed, Verdict(Outcome.UNDECIDED))
+
+
+def _answered(outcome: Outcome) -> runtime.Future[Verdict]:
+    answer = runtime.Future[Verdict]()
+    answer.set_result(Verdict(outcome))
+    return answer
+
+
+def _answer_all(answers: list[runtime.Future[Verdict]], verdict: Verdict) -> None:
+    while answers:
+        answers.pop().set_result(verdict)
