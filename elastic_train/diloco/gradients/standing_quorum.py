@@ -172,7 +172,7 @@ class QuorumOpener:
         connections, later_step = self._connections, (outer_step if has_state else NO_STATE) + 1
         deadline, report = runtime.monotonic() + connections.config.quorum_timeout_s, None
         while True:
-            if (report or not has_state) and (stopped := self._agree_on(self._find_stopped(later_step))) is not None:
+            if (stopped := self._agree_on(self._find_stopped(later_step))) is not None:
                 return stopped
             if not connections.is_member:
                 connections.await_group()
