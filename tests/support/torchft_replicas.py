@@ -16,10 +16,10 @@ from elastic_train.config import DilocoConfig
 from elastic_train.diloco.engine import COLD_START_STEP
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.exchange.reconfigurable_group import Group
-from elastic_train.replica.engines.manager import ManagerAddress
 from elastic_train.replica.engines.torchft.engine import SyncHooks, TorchftEngine
 from elastic_train.replica.engines.torchft.manager import (
     HealingHooks,
+    ManagerAddress,
     ManagerQuorum,
     ReplicaManager,
     make_healing_manager,
