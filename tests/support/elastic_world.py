@@ -6,19 +6,21 @@ import contextlib
 import itertools
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 from datetime import timedelta
+from types import SimpleNamespace
 from typing import Any, TypeVar
 
 import pytest
 import torch
-import torch.distributed as dist
 from torch import nn
 
 from elastic_train.config import DilocoConfig
+from elastic_train.diloco.common.commit import HeldCommit
 from elastic_train.diloco.common.connections import Connections
-from elastic_train.diloco.common.quorum import Quorum, QuorumRequest
+from elastic_train.diloco.common.group_planner import GroupPlanner
+from elastic_train.diloco.common.quorum import LighthouseSettings, QuorumRequest
 from elastic_train.diloco.common.settings import EngineSettings, TransferSettings
 from elastic_train.diloco.engine import Sync
 from elastic_train.diloco.frozen import FrozenParameters
@@ -30,7 +32,10 @@ from elastic_train.diloco.updates.outer_state import flatten
 from elastic_train.diloco.updates.snapshot_publisher import INNER
 from elastic_train.exchange.communicator import Library
 from elastic_train.exchange.reconfigurable_group import Group
-from elastic_train.lighthouse.registry import RegistryServer
+from elastic_train.exchange.store import open_store
+from elastic_train.lighthouse.grace_window import GraceWindow
+from elastic_train.lighthouse.members import CommitId, Member, RegistryStart, ReplicaIds
+from elastic_train.lighthouse.registry import Registry, RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.tensors.shards import load_tensors
@@ -50,84 +55,48 @@ T = TypeVar("T")
 
 
 class FakeLighthouse:
-    """Gives a quorum as soon as all expected replicas have asked."""
+    """Stands for torchft's ``LighthouseClient``. It gives a quorum as soon as all expected slots have asked."""
 
     def __init__(self) -> None:
-        self.store = dist.TCPStore(HOST, 0, is_master=True, wait_for_workers=False, timeout=timedelta(seconds=30))
-        self._changed = threading.Condition()
+        self._lock = threading.Lock()
         self._expected: frozenset[int] = frozenset()
-        self._asked: set[int] = set()
-        self._quorum: dict[int, Quorum] = {}
+        self._asked: dict[int, SimpleNamespace] = {}
+        self._answers: dict[int, Future[SimpleNamespace]] = {}
         self._numbers = itertools.count(1)
 
     def expect(self, *slots: int) -> None:
-        with self._changed:
+        with self._lock:
             self._expected = frozenset(slots)
             self._look()
 
-    def ask(self, slot: int) -> None:
-        with self._changed:
-            self._asked.add(slot)
+    def has_request_of(self, slot: int) -> bool:
+        return slot in self._asked
+
+    def forget(self, slot: int) -> None:
+        """End the request of a replica that was closed."""
+        with self._lock:
+            if self._asked.pop(slot, None) is not None:
+                self._answers.pop(slot).set_exception(RuntimeError("the connection was closed"))
+
+    def heartbeat(self, replica_id: str, timeout: timedelta) -> None: ...
+
+    def quorum(self, *, replica_id: str, **request: Any) -> SimpleNamespace:
+        member = ReplicaIds(TOKEN).member(replica_id)
+        assert member is not None
+        with self._lock:
+            self._asked[member.slot] = SimpleNamespace(replica_id=replica_id, **request)
+            answer = self._answers.setdefault(member.slot, Future())
             self._look()
-
-    def answered(self, slot: int, timeout_s: float) -> bool:
-        with self._changed:
-            return self._changed.wait_for(lambda: slot in self._quorum, timeout_s)
-
-    def take(self, slot: int) -> Quorum:
-        with self._changed:
-            return self._quorum.pop(slot)
+        return answer.result()
 
     def _look(self) -> None:
-        if self._expected and self._expected <= self._asked:
+        if self._expected and self._expected <= self._asked.keys():
             number, slots = next(self._numbers), sorted(self._expected)
-            names = tuple(f"replica_{slot}:x" for slot in slots)
-            for rank, slot in enumerate(slots):
-                self._quorum[slot] = Quorum(key=1000 + number, number=number, replica_ids=names, rank=rank)
-            self._asked -= self._expected
-            self._changed.notify_all()
-
-
-class LighthouseRequest(QuorumRequest):
-    """A quorum request to that Lighthouse. Every quorum has a group of its own."""
-
-    def __init__(self, slot: int, lighthouse: FakeLighthouse, group: Group) -> None:
-        self._slot, self._lighthouse, self._group = slot, lighthouse, group
-        self._asking = False
-        self.left = False
-
-    @property
-    def pending(self) -> bool:
-        return self._asking
-
-    @property
-    def is_answered(self) -> bool:
-        return self._asking and self._lighthouse.answered(self._slot, 0.0)
-
-    def send(self, outer_step: int) -> None:
-        if not self._asking:
-            self._asking = True
-            self._lighthouse.ask(self._slot)
-
-    def wait(self, timeout_s: float) -> bool:
-        return not self._asking or self._lighthouse.answered(self._slot, timeout_s)
-
-    def take(self) -> Quorum:
-        self._asking = False
-        quorum = self._lighthouse.take(self._slot)
-        address = f"{HOST}:{self._lighthouse.store.port}/{quorum.key}"
-        self._group.configure(address, str(quorum.rank), quorum.rank, len(quorum.replica_ids))
-        return quorum
-
-    def rebuild_group(self, broken: bool) -> None: ...
-
-    def abandon(self, abort_group: Callable[[], None]) -> None:
-        if self.is_answered:
-            self.take()
-            abort_group()
-
-    def shutdown(self) -> None:
-        self.left = True
+            members, created = [self._asked.pop(slot) for slot in slots], SimpleNamespace(seconds=0, nanos=0)
+            for slot in slots:
+                self._answers.pop(slot).set_result(
+                    SimpleNamespace(quorum_id=number, created=created, participants=members)
+                )
 
 
 class Replica:
@@ -146,6 +115,8 @@ class Replica:
         steps: int,
         incarnation: int = 0,
         replica_group: ReplicaGroup | None = None,
+        *,
+        is_joiner: bool = False,
     ) -> None:
         self.slot = slot
         self.parameters = [nn.Parameter(torch.arange(float(size))) for size in SIZES[: config.fragments]]
@@ -161,8 +132,18 @@ class Replica:
         self.position = [0] * len(TOKENS)
         """Stands for the data positions: by slot, the commits that have its samples."""
         self.group = Group(connect_s=TIMEOUT_S, timeout_s=config.timeout_s, library=self.library)
-        self.quorum_request = LighthouseRequest(slot, lighthouse, self.group)
-        self.registry_client = RegistryClient(registry, TOKEN)
+        self.registry_client = client = RegistryClient(registry, TOKEN)
+        member, replica_group = Member(slot, incarnation), replica_group or Alone()
+        self.quorum_request = QuorumRequest(
+            LighthouseSettings(
+                address="", member=member, token=TOKEN, connect_timeout_s=TIMEOUT_S, sends_heartbeats=False
+            ),
+            replica_group=replica_group,
+            store=open_store(HOST),
+            group=self.group,
+            is_dead=lambda *other: client.membership.is_dead(*other),  # noqa: PLW0108
+        )
+        self.quorum_request._client = self._lighthouse = lighthouse
         hooks: Any = self
         sync_events: Any = self.sync_events
         self.connections = Connections(
@@ -170,21 +151,21 @@ class Replica:
                 slot=slot,
                 incarnation=incarnation,
                 host=HOST,
-                registry=registry,
+                lighthouse="",
                 token=TOKEN,
                 config_digest=0,
                 transfers=TransferSettings(timeout_s=TIMEOUT_S),
-                watchdog_s=TIMEOUT_S,
                 largest_step=self.largest_step,
                 snapshots=self.snapshots,
             ),
             config=config,
-            replica_group=replica_group or Alone(),
+            replica_group=replica_group,
             group=self.group,
-            make_quorum_request=lambda: self.quorum_request,
+            request=self.quorum_request,
+            held=HeldCommit(client, member, replica_group.rank, None if is_joiner else CommitId(0)),
+            group_planner=GroupPlanner(self.group.prepared, client, member=member, rank=replica_group.rank, host=HOST),
             hooks=hooks,
             sync_events=sync_events,
-            registry=self.registry_client,
             frozen=self.make_frozen(incarnation),
         )
         schedule = OuterSchedule(steps=steps, sync_every=config.sync_every, fragments=config.fragments)
@@ -274,6 +255,7 @@ class Replica:
 
     def close(self) -> None:
         self.engine.close()
+        self._lighthouse.forget(self.slot)
         self.group.abort()
         self.registry_client.close()
 
@@ -282,23 +264,33 @@ class World:
     """A run's replicas. Those of a cold start have entered it."""
 
     def __init__(
-        self, replicas: int, config: DilocoConfig = CONFIG, *, steps: int = 100, replica_class: type[Replica] = Replica
+        self,
+        replicas: int,
+        config: DilocoConfig = CONFIG,
+        *,
+        steps: int = 100,
+        replica_class: type[Replica] = Replica,
+        window: GraceWindow | None = None,
     ) -> None:
+        """Without a ``window`` the registry calls no replica late, so no test depends on the machine's speed."""
         self.config, self.steps, self._replica_class = config, steps, replica_class
         self._dead: set[int] = set()
         self.lighthouse = FakeLighthouse()
-        self.registry = RegistryServer(HOST, 0, TOKEN)
+        start = RegistryStart(replicas=tuple(Member(slot, 0) for slot in range(replicas)))
+        self.registry = RegistryServer(HOST, 0, TOKEN, registry=Registry(start=start, window=window))
         self._pool = ThreadPoolExecutor(len(TOKENS))
         self.replicas: list[Replica] = []
         for _ in range(replicas):
-            replica = self.add()
+            replica = self.add(is_joiner=False)
             replica.engine.open_membership()
             replica.engine.enter()
             replica.engine.before_optimizer()
         self.lighthouse.expect(*range(replicas))
 
-    def add(self) -> Replica:
-        replica = self._replica_class(len(self.replicas), self.lighthouse, self.registry.url, self.config, self.steps)
+    def add(self, *, is_joiner: bool = True) -> Replica:
+        replica = self._replica_class(
+            len(self.replicas), self.lighthouse, self.registry.url, self.config, self.steps, is_joiner=is_joiner
+        )
         self.replicas.append(replica)
         return replica
 
@@ -313,7 +305,9 @@ class World:
     def restart(self, slot: int) -> Replica:
         """Return the next incarnation of a killed replica. It has not joined yet."""
         self._dead.remove(slot)
-        self.replicas[slot] = self._replica_class(slot, self.lighthouse, self.registry.url, self.config, self.steps, 1)
+        self.replicas[slot] = self._replica_class(
+            slot, self.lighthouse, self.registry.url, self.config, self.steps, 1, is_joiner=True
+        )
         return self.replicas[slot]
 
     def each(self, act: Callable[[Replica], T], among: Sequence[Replica] | None = None) -> list[T]:
@@ -337,11 +331,16 @@ class World:
 
 @contextlib.contextmanager
 def world(
-    replicas: int, config: DilocoConfig = CONFIG, *, steps: int = 100, replica_class: type[Replica] = Replica
+    replicas: int,
+    config: DilocoConfig = CONFIG,
+    *,
+    steps: int = 100,
+    replica_class: type[Replica] = Replica,
+    window: GraceWindow | None = None,
 ) -> Iterator[World]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("GLOO_SOCKET_IFNAME", "lo")
-        run = World(replicas, config, steps=steps, replica_class=replica_class)
+        run = World(replicas, config, steps=steps, replica_class=replica_class, window=window)
         try:
             yield run
         finally:

@@ -9,18 +9,18 @@ from typing import Any
 import torch
 from torch import nn
 
-from elastic_train.diloco.common.commit import YesVote
-from elastic_train.diloco.common.peer_endpoint import NO_STATE
 from elastic_train.diloco.common.peers import DonorOffer
+from elastic_train.diloco.common.settings import TransferSettings
 from elastic_train.diloco.engine import StateSource, Sync
 from elastic_train.diloco.interval import Interval, Trained
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.diloco.updates.committed_state import CommittedState
+from elastic_train.diloco.updates.contribution import Contribution
 from elastic_train.diloco.updates.healing import CannotCatchUp, Healer
 from elastic_train.diloco.updates.outer_state import flatten
 from elastic_train.diloco.updates.snapshot_publisher import INNER, OUTER, SnapshotPublisher
-from elastic_train.lighthouse.members import Member
+from elastic_train.lighthouse.members import CommitId, Member
 from elastic_train.peer_ckpt.client import Destination, Donor, Fetched
 from elastic_train.peer_ckpt.layout import Layout
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
@@ -122,8 +122,6 @@ class FakePeers:
         self.fetched: list[int] = []
         self.notified: list[int] = []
         self.primary: Member | None = None
-        self.now: dict[Member, tuple[int, int]] = {}
-        """Outer step and hash that peers answer with when they are asked themselves."""
         self.released_count = 0
         self.looks: list[tuple[int, Sequence[int] | None]] = []
 
@@ -168,15 +166,46 @@ class FakePeers:
     def has_reached(self, at_least: int, among: Collection[int] | None = None) -> bool:
         return any(offer.outer_step >= at_least and (among is None or offer.slots[0] in among) for offer in self.offers)
 
-    def find_confirming_donor(self, offer: DonorOffer) -> Member | None:
-        asked = (member for member in offer.donors if self.now.get(member) == (offer.outer_step, offer.state_hash))
-        return next(asked, None)
-
     def release_donors(self) -> None:
         self.released_count += 1
 
     def notify_loaded(self, primary: Donor, outer_step: int) -> None:
         self.notified.append(primary.slot)
+
+
+class FakeCommitter:
+    """Confirms every commit, once it has refused ``refusals``."""
+
+    def __init__(self) -> None:
+        self.refusals = 0
+        self.asked: list[CommitId] = []
+
+    def confirm(self, commit: CommitId) -> bool:
+        self.asked.append(commit)
+        return len(self.asked) > self.refusals
+
+
+def healer_connections(
+    replica_group: ReplicaGroup,
+    peers: FakePeers,
+    sync_events: HealEvents,
+    *,
+    previous_snapshot: Snapshot | None = None,
+    timeout_s: float = TIMEOUT_S,
+) -> Any:
+    """Return what a ``Healer`` uses of its ``Connections``."""
+    return SimpleNamespace(
+        replica_group=replica_group,
+        peers=peers,
+        committer=FakeCommitter(),
+        sync_events=sync_events,
+        settings=SimpleNamespace(transfers=TransferSettings(timeout_s=timeout_s)),
+        memory=SimpleNamespace(previous_snapshot=previous_snapshot),
+    )
+
+
+def commit_at(outer_step: int) -> CommitId:
+    return CommitId(outer_step, 1000 + outer_step)
 
 
 class Replica:
@@ -211,20 +240,20 @@ class Replica:
         self.rank, self.sync_events, self.fake_peers = Rank(first), HealEvents(), fake_peers or FakePeers()
         hooks: Any = self.rank
         self.publisher = SnapshotPublisher(hooks, self.fragments, hooks, memory=memory)
-        peers: Any = self.fake_peers
-        sync_events: Any = self.sync_events
-        self.peer_endpoint: Any = SimpleNamespace(loading=NO_STATE)
+        connections = healer_connections(
+            self.replica_group,
+            self.fake_peers,
+            self.sync_events,
+            previous_snapshot=previous_snapshot,
+            timeout_s=timeout_s,
+        )
+        self.committer: FakeCommitter = connections.committer
         self.healer = Healer(
-            replica_group=self.replica_group,
-            peers=peers,
-            peer_endpoint=self.peer_endpoint,
+            connections,
             committed_state=self.committed_state,
             interval=self.interval,
             publisher=self.publisher,
             hooks=hooks,
-            sync_events=sync_events,
-            timeout_s=timeout_s,
-            previous_snapshot=previous_snapshot,
         )
         for parameter in self.parameters:
             parameter.data += LEARNED
@@ -234,22 +263,24 @@ class Replica:
         self.interval.add(Trained(tokens=tokens, seconds=1.0))
 
     def publish(self, outer_step: int) -> Snapshot:
-        self.publisher.publish(self.committed_state.header(outer_step))
+        self.publisher.publish(self.committed_state.header(commit_at(outer_step)))
         self.publisher.wait_until_published()
         return self.rank.shown[-1]
 
     def add_offer(self, snapshot: Snapshot | Exception, source: DonorOffer) -> None:
         self.fake_peers.offers[source] = snapshot
 
-    def catch_up(self, source: DonorOffer, voted: YesVote | None = None) -> Sync | CannotCatchUp | None:
-        return self.healer.catch_up(source, voted, merge_alpha=0.0)
+    def catch_up(
+        self, source: DonorOffer, votes: Mapping[CommitId, Contribution] | None = None
+    ) -> Sync | CannotCatchUp | None:
+        return self.healer.catch_up(source, votes or {}, merge_alpha=0.0)
 
     def everything(self) -> tuple[Any, ...]:
         """What must be the same where nothing was taken over."""
         return (
             [parameter.tolist() for parameter in self.parameters],
             [fragment.committed.hash() for fragment in self.fragments],
-            self.committed_state.header(0),
+            self.committed_state.header(commit_at(0)),
             self.rank.moment.tolist(),
             self.rank.counter,
             (self.rank.followed, self.rank.taken),
@@ -273,7 +304,9 @@ def donor_at(
         state_hash = combine([replica.committed_state.rank_hash_with(index, part)])
         at = outer_step - len(SIZES) + 1 + index
         members = [Member(slot, 0), *[Member(FakePeers.slot, 0)] * (index == joint_fragment)]
-        replica.committed_state.commit(at, index, candidate_hash=part, state_hash=state_hash, members=members)
+        replica.committed_state.commit(
+            commit_at(at), index, candidate_hash=part, state_hash=state_hash, members=members
+        )
     state = DonorOffer(outer_step=outer_step, state_hash=replica.committed_state.state_hash, donors=((slot, 0),))
     return state, replica.publish(outer_step)
 
