@@ -72,7 +72,7 @@ def bench_overhead(config: str, sync_every: int, batch: int, rounds: int, as_jso
     )
     # Otherwise torchft logs every heartbeat.
     os.environ.setdefault("RUST_LOG", "error")
-    services = Services()
+    services = Services(target.resolved)
     measured: list[Round] = []
     try:
         with (

@@ -72,6 +72,7 @@ def bench_replicas(
     cores               used by the process of registry and Lighthouse; the goal is less than 0.8
     fewest_members      in a quorum; the goal is all
     quorum_s            from the last request until all have their quorum
+    commit_s            from then until all have committed
     notice_s            from the report of an end until all have been told
     probe_s             the slowest answer to the controller's probe
 

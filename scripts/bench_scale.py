@@ -18,8 +18,7 @@ from elastic_train.config import DilocoConfig
 from elastic_train.events import Record
 from elastic_train.machine_limits import usable_memory
 from elastic_train.replica.memory_files import MemoryFiles
-from scripts.benchmarks.bare_run import BareRun, BareSettings
-from scripts.benchmarks.lighthouse_process import HOST
+from scripts.benchmarks.bare_run import HOST, BareRun, BareSettings
 from scripts.benchmarks.scale_replica import run_replica
 from scripts.testbed.command_line import CONTEXT, JSON, PASSED, main
 
@@ -66,9 +65,7 @@ def bench_scale(state_gb: float, step_s: float, overlap_steps: int, rounds: int,
     diloco = DilocoConfig(sync_every=_STEPS, overlap_steps=overlap_steps)
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        settings = BareSettings(
-            diloco=diloco, steps=10**6, numel=numel, folder=folder, heartbeat_timeout_ms=2000, snapshots=1
-        )
+        settings = BareSettings(diloco=diloco, steps=10**6, numel=numel, folder=folder, snapshots=1)
         figures = _measure(_Pair(settings, step_s, stack), rounds)
     figures |= {
         "plain_s": plain_s,

@@ -61,7 +61,7 @@ def _measure(diloco: DilocoConfig, syncs: int, healthy: Pace, straggler: Pace) -
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         steps = syncs * _SYNC_EVERY
-        settings = BareSettings(diloco=diloco, steps=steps, numel=_NUMEL, folder=folder, heartbeat_timeout_ms=1000)
+        settings = BareSettings(diloco=diloco, steps=steps, numel=_NUMEL, folder=folder)
         run = BareRun(settings, stack)
         start = run.context.Barrier(_REPLICAS)
         for slot in slots:

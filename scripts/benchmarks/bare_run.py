@@ -5,12 +5,13 @@ from __future__ import annotations
 import multiprocessing
 import os
 import secrets
+import signal
 import time
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from dataclasses import dataclass
 from datetime import timedelta
-from functools import partial
+from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
@@ -18,13 +19,13 @@ import click
 import torch
 import torch.distributed as dist
 from torch import nn
-from torchft.coordination import LighthouseClient
-from torchft.manager import REPLICA_ID_KEY, Manager
 
 from elastic_train.clock import SystemClock
-from elastic_train.config import DilocoConfig
+from elastic_train.config import DilocoConfig, LighthouseConfig, RunConfig
+from elastic_train.diloco.common.commit import HeldCommit
 from elastic_train.diloco.common.connections import Connections
-from elastic_train.diloco.common.quorum import QuorumRequest, await_members
+from elastic_train.diloco.common.group_planner import GroupPlanner
+from elastic_train.diloco.common.quorum import LighthouseSettings, QuorumRequest
 from elastic_train.diloco.common.settings import EngineSettings
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.schedule import OuterSchedule
@@ -33,27 +34,23 @@ from elastic_train.diloco.updates.outer_state import flatten
 from elastic_train.events import EventWriter, Record, read_all
 from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.exchange.store import open_store
-from elastic_train.lighthouse.actor import HeartbeatRelay
-from elastic_train.lighthouse.registry import RegistryServer
+from elastic_train.lighthouse.actor import LighthouseServices, Listening, Ports
+from elastic_train.lighthouse.members import CommitId, Member, RegistryStart
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.process_setup import redirect_output
-from elastic_train.replica.engines.manager import ManagerAddress, RegistryHeartbeat, ended_among
 from elastic_train.replica.sync_events import SyncEvents
 from elastic_train.storage.line_file import LineFile
 from elastic_train.tensors.shards import load_optimizer
-from scripts.benchmarks.lighthouse_process import HOST, Lighthouse
 from scripts.testbed import children
+
+HOST = "127.0.0.1"
 
 _LOG = "events.jsonl"
 _PARAMETER_NUMEL = 5_000_000
 _TIMEOUT_S = 60.0
-_FOREVER_S = 3600.0
-_RETRIES = 36000
-_HEARTBEAT_S = 0.1
-_RELAYED_MS = 300
-"""The Lighthouse's heartbeat timeout behind a relay."""
+_TICK_MS = 20
 _POLL_S = 0.1
 
 
@@ -65,7 +62,6 @@ class BareSettings:
     steps: int
     numel: int
     folder: Path
-    heartbeat_timeout_ms: int
     snapshots: int = 2
 
 
@@ -139,22 +135,39 @@ class BareReplica:
         replica_group, group = ReplicaGroup(_TIMEOUT_S), Group(connect_s=_TIMEOUT_S, timeout_s=_TIMEOUT_S)
         memory = None if memory_path is None else SharedMemory(memory_path)
         events = EventWriter(settings.folder / _LOG, SystemClock(), replica=self.slot, incarnation=self.incarnation)
+        registry, member = RegistryClient(self.registry, self.token), Member(self.slot, self.incarnation)
+        request = QuorumRequest(
+            LighthouseSettings(
+                address=self.lighthouse,
+                member=member,
+                token=self.token,
+                connect_timeout_s=settings.diloco.connect_timeout_s,
+                sends_heartbeats=False,
+            ),
+            replica_group=replica_group,
+            store=store,
+            group=group,
+            is_dead=lambda slot, number: registry.membership.is_dead(slot, number),  # noqa: PLW0108
+        )
         connections = Connections(
             EngineSettings(
                 largest_step=1.0,
                 slot=self.slot,
                 incarnation=self.incarnation,
                 host=HOST,
-                registry=self.registry,
+                lighthouse=self.lighthouse,
                 token=self.token,
                 config_digest=0,
-                watchdog_s=_TIMEOUT_S,
                 snapshots=settings.snapshots,
             ),
             config=settings.diloco,
             replica_group=replica_group,
             group=group,
-            make_quorum_request=partial(self._make_quorum_request, store, group),
+            request=request,
+            held=HeldCommit(registry, member, 0, None if joining else CommitId(0)),
+            group_planner=GroupPlanner(
+                group.prepared, registry, member=member, rank=0, host=HOST, is_enabled=settings.diloco.prepare_groups
+            ),
             hooks=hooks,
             sync_events=SyncEvents(events, replica_group),
             memory=memory,
@@ -166,42 +179,6 @@ class BareReplica:
         schedule = OuterSchedule(steps=settings.steps, sync_every=settings.diloco.sync_every)
         return ElasticEngine(connections, schedule=schedule, fragments=fragments, hooks=hooks)
 
-    def _make_quorum_request(self, store: dist.TCPStore, group: Group) -> QuorumRequest:
-        """Create a Manager that never heals, and start the replica's heartbeats."""
-        diloco = self.settings.diloco
-        connect = timedelta(seconds=diloco.connect_timeout_s)
-        manager = Manager(
-            pg=group,
-            load_state_dict=None,
-            state_dict=None,
-            min_replica_size=1,
-            use_async_quorum=True,
-            timeout=timedelta(seconds=_TIMEOUT_S),
-            quorum_timeout=timedelta(seconds=_FOREVER_S),
-            connect_timeout=connect,
-            rank=0,
-            world_size=1,
-            store_addr=store.host,
-            store_port=store.port,
-            lighthouse_addr=self.lighthouse,
-            replica_id=f"replica_{self.slot}",
-            hostname=HOST,
-            heartbeat_interval=timedelta(seconds=_HEARTBEAT_S if diloco.grace_s is None else _FOREVER_S),
-            port=0,
-            init_sync=False,
-            quorum_retries=_RETRIES,
-        )
-        registry, run = RegistryClient(self.registry, self.token), store.get(REPLICA_ID_KEY).decode().partition(":")[2]
-        address = ManagerAddress(slot=self.slot, rank=0, ranks=1, lighthouse=self.lighthouse, host=HOST, run=run)
-        heartbeat = RegistryHeartbeat(registry, address, self.incarnation, self.settings.heartbeat_timeout_ms)
-        if diloco.grace_s is not None:
-            heartbeat.start()
-        # At once, so that the first quorum includes this replica.
-        LighthouseClient(self.lighthouse, connect_timeout=connect).heartbeat(address.replica_id, connect)
-        ended = partial(ended_among, registry)
-        rendezvous = partial(await_members, rank=0, ended=ended, timeout_s=diloco.timeout_s, prepared=group.prepared)
-        return QuorumRequest(manager, rendezvous, heartbeat.stop)
-
 
 class BareRun:
     """The replicas' processes with their Lighthouse and registry, until ``stack`` is closed."""
@@ -212,13 +189,12 @@ class BareRun:
         # The first optimizer of a process imports Dynamo, which would delay each joiner by a second.
         self.context.set_forkserver_preload([__name__, "torch._dynamo"])
         self._token = secrets.token_hex()
-        self._registry = stack.enter_context(closing(RegistryServer(HOST, 0, self._token)))
-        grace_s = settings.diloco.grace_s
-        timeout_ms = settings.heartbeat_timeout_ms if grace_s is None else _RELAYED_MS
-        self._lighthouse = Lighthouse(self.context, settings.folder / "lighthouse.log", timeout_ms)
-        stack.callback(self._lighthouse.end)
-        if grace_s is not None:
-            stack.callback(HeartbeatRelay.with_grace(self._lighthouse.url, self._registry, timeout_ms, grace_s).close)
+        parent_end, child_end = self.context.Pipe(duplex=False)
+        services = self.context.Process(target=_serve, args=(settings, self._token, child_end), daemon=True)
+        services.start()
+        stack.callback(children.end, [services], [parent_end])
+        child_end.close()
+        self._listening: Listening = parent_end.recv()
         self._processes: dict[int, Any] = {}
         stack.callback(lambda: children.end(list(self._processes.values()), ()))
 
@@ -228,8 +204,8 @@ class BareRun:
             settings=self._settings,
             slot=slot,
             incarnation=incarnation,
-            lighthouse=self._lighthouse.url,
-            registry=self._registry.url,
+            lighthouse=self._listening.lighthouse,
+            registry=self._listening.registry,
             token=self._token,
         )
         self._processes[slot] = self.context.Process(target=target, args=(replica, *arguments), daemon=True)
@@ -237,7 +213,7 @@ class BareRun:
 
     def kill(self, slot: int, incarnation: int) -> None:
         children.end([self._processes.pop(slot)], ())
-        RegistryClient(self._registry.url, self._token).report_ended(slot, incarnation)
+        RegistryClient(self._listening.registry, self._token).report_ended(slot, incarnation)
 
     def events(self) -> list[Record]:
         return read_all(self._settings.folder / _LOG)
@@ -252,3 +228,12 @@ class BareRun:
             time.sleep(_POLL_S)
         logs = "\n".join(log.read_text()[-1500:] for log in sorted(self._settings.folder.glob("replica_*.log")))
         raise click.ClickException(f"no {wanted} came. The replicas' logs end with:\n{logs}")
+
+
+def _serve(settings: BareSettings, token: str, addresses: Connection) -> None:
+    """Run the Lighthouse and the registry until the process is killed."""
+    redirect_output(settings.folder / "lighthouse.log")
+    config = RunConfig(lighthouse=LighthouseConfig(host=HOST, quorum_tick_ms=_TICK_MS), diloco=settings.diloco)
+    services = LighthouseServices(config, token, None)
+    addresses.send(services.start(Ports(lighthouse=0, registry=0), RegistryStart(), lambda request: None))
+    signal.pause()

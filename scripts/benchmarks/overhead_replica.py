@@ -16,7 +16,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from elastic_train.config import RunConfig
+from elastic_train.config import LighthouseConfig, RunConfig
 from elastic_train.process_setup import redirect_output
 
 if TYPE_CHECKING:
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 PLAIN, ELASTIC, STOCK = "plain", "elastic", "stock"
 _HOST = "127.0.0.1"
 _ANSWER_S = 600.0
+_TICK_MS = 50
 
 
 class Stretch(NamedTuple):
@@ -44,32 +45,31 @@ class Stretch(NamedTuple):
 class Services:
     """The services that the replicas use: a Lighthouse for each engine, and a registry."""
 
-    def __init__(self) -> None:
+    def __init__(self, config: RunConfig) -> None:
         import secrets
 
         from torchft.coordination import LighthouseServer
 
-        from elastic_train.lighthouse.registry import RegistryServer
+        from elastic_train.lighthouse.actor import LighthouseServices, Ports
+        from elastic_train.lighthouse.members import RegistryStart
 
         self.token = secrets.token_hex(16)
-        self._registry = RegistryServer(_HOST, 0, self.token)
-        self._lighthouses = [
-            LighthouseServer(
-                bind=f"{_HOST}:0",
-                min_replicas=1,
-                join_timeout_ms=120_000,
-                quorum_tick_ms=50,
-                heartbeat_timeout_ms=5000,
-            )
-            for _ in range(2)
-        ]
-        self.registry = self._registry.url
-        self.lighthouses = tuple(f"http://{_HOST}:{s.address().rsplit(':', 1)[1]}" for s in self._lighthouses)
+        settings = LighthouseConfig(host=_HOST, quorum_tick_ms=_TICK_MS)
+        self._elastic = LighthouseServices(replace(config, lighthouse=settings), self.token, None)
+        listening = self._elastic.start(Ports(lighthouse=0, registry=0), RegistryStart(), lambda request: None)
+        self._stock = LighthouseServer(
+            bind=f"{_HOST}:0",
+            min_replicas=1,
+            join_timeout_ms=120_000,
+            quorum_tick_ms=_TICK_MS,
+            heartbeat_timeout_ms=5000,
+        )
+        self.registry = listening.registry
+        self.lighthouses = (listening.lighthouse, f"http://{_HOST}:{self._stock.address().rsplit(':', 1)[1]}")
 
     def close(self) -> None:
-        self._registry.close()
-        for server in self._lighthouses:
-            server.shutdown()
+        self._elastic.close()
+        self._stock.shutdown()
 
 
 class Replica:

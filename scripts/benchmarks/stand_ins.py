@@ -1,12 +1,13 @@
 """Stand-ins of replicas against the real registry, gate and Lighthouse, over TLS.
 
-A stand-in does not train. It has a replica's link and its connection to the Lighthouse, and sends what a replica sends,
-as often. Its ranks appear only as addresses: they reach the registry over the same link
-(``RegistryMirror`` in ``lighthouse/registry_client.py``).
+A stand-in does not train. It has a replica's link and its connection to the Lighthouse, and sends what a replica with
+``diloco.prepare_groups = false`` sends, as often. Its ranks reach the registry over the same link (``RegistryMirror``
+in ``lighthouse/registry_client.py``), and appear only in its addresses and its reports of a wait.
 """
 
 from __future__ import annotations
 
+import hashlib
 import itertools
 import multiprocessing
 import os
@@ -30,8 +31,20 @@ import psutil
 
 from elastic_train.config import DilocoConfig, LighthouseConfig, OrchestratorConfig, RunConfig
 from elastic_train.lighthouse.actor import LighthouseServices, Listening, Ports, load_native
-from elastic_train.lighthouse.liveness import HEARTBEATS_PER_TIMEOUT, MANAGER_HEARTBEATS_PER_TIMEOUT, is_responding
-from elastic_train.lighthouse.members import Membership
+from elastic_train.lighthouse.liveness import is_responding
+from elastic_train.lighthouse.members import (
+    CommitId,
+    Epoch,
+    Holding,
+    Member,
+    Outcome,
+    RegistryStart,
+    ReplicaIds,
+    ReplicaProgress,
+    StateReport,
+    Vote,
+    WaitReport,
+)
 from elastic_train.lighthouse.registry_link import LINK_ROUTE, PING, LinkEnd, encode
 from elastic_train.lighthouse.tunnel import Tunnel
 from elastic_train.net.forwarding import LOOPBACK
@@ -46,11 +59,11 @@ _KEPT: list[LighthouseServices] = []
 """torchft's server ends with its last reference."""
 _WAIT = timedelta(seconds=120)
 _POLL_S = 1.0
-"""As a replica that waits for a quorum, and as the controller's probe."""
+"""As the controller's probe."""
+_REPORTS_PER_WINDOW = 4
+"""As ``diloco/common/grace.py``, which imports torch."""
 _SPREAD = 0.1
 """Share of the interval over which the stand-ins reach a sync."""
-_BEATING = 32
-"""Threads that send the heartbeats."""
 
 
 def run_stand_ins(
@@ -82,7 +95,7 @@ def _serve(config: RunConfig, token: str, tls: Tls) -> Listening:
     os.sched_setaffinity(0, [max(os.sched_getaffinity(0))])
     services = LighthouseServices(config, token, tls)
     _KEPT.append(services)
-    return services.start(Ports(lighthouse=0, registry=0), Membership(), lambda address: None)
+    return services.start(Ports(lighthouse=0, registry=0), RegistryStart(), lambda request: None)
 
 
 def _fork_server(start: Callable[[], T]) -> T:
@@ -108,20 +121,28 @@ def _await(calls: list[Future[Any]]) -> None:
 class _StandIn:
     """One incarnation."""
 
-    def __init__(self, crowd: _Crowd, slot: int, incarnation: int) -> None:
-        self.member = {"slot": slot, "incarnation": incarnation}
-        self.name = f"replica_{slot}:{'0' * 16}"
+    def __init__(self, crowd: _Crowd, member: Member, start: CommitId | None) -> None:
+        """``start``: None for a joiner."""
+        self.member = member
+        self.commit = start
         self.ends: dict[int, float] = {}
         """By slot, when its end arrived."""
-        self._addresses = [f"https://10.0.{slot // 256}.{slot % 256}:{40000 + rank}" for rank in range(crowd.ranks)]
-        self._voters = crowd.count
+        self.waits_since = 0.0
+        """When it last asked for a quorum, or got it."""
+        self._name = ReplicaIds(crowd.token).of(member)
+        high, low = divmod(member.slot, 256)
+        self._addresses = [f"https://10.0.{high}.{low}:{40000 + rank}" for rank in range(crowd.ranks)]
+        self._epoch = Epoch()
+        self._progress = ReplicaProgress(member.incarnation, -1, at_sync=False, left=False)
+        self._kept_group: int | None = None
+        self._waiting_ranks = 0
         self._numbers = itertools.count(1)
         self._calls: dict[int, Future[Any]] = {}
         with HttpClient(crowd.listening.registry, crowd.token, tls=crowd.tls) as connection:
             deadline = time.monotonic() + _WAIT.total_seconds()
             self.end = LinkEnd(connection.upgrade(LINK_ROUTE, deadline=deadline), sys.maxsize)
         self.end.send(PING)
-        self.lighthouse = load_native().LighthouseClient(crowd.tunnel, connect_timeout=_WAIT)
+        self._lighthouse = load_native().LighthouseClient(crowd.tunnel, connect_timeout=_WAIT)
 
     def register(self) -> Future[Any]:
         return self.call("/register", addresses=self._addresses)
@@ -129,7 +150,7 @@ class _StandIn:
     def call(self, target: str, **body: Any) -> Future[Any]:
         number = next(self._numbers)
         future = self._calls[number] = Future()
-        self.end.send(encode({"id": number, "target": target, "body": self.member | body}))
+        self.end.send(encode({"id": number, "target": target, "body": self.member._asdict() | body}))
         return future
 
     def receive(self) -> None:
@@ -137,21 +158,74 @@ class _StandIn:
             if "changes" in message:
                 for slot in message["changes"]["membership"]["ended"]:
                     self.ends.setdefault(int(slot), time.monotonic())
+                if (epoch := Epoch(*message["changes"]["epoch"])) > self._epoch:
+                    self._epoch = epoch
+                    self.call("/holding", **Holding(self.member, epoch, self.commit)._asdict())
             elif "answer" in message:
                 self._calls.pop(message["id"]).set_result(message["answer"])
             elif "id" in message:
                 self._calls.pop(message["id"]).set_exception(RuntimeError(message))
 
-    def sync(self, outer_step: int, delay_s: float) -> int:
-        """Reach a sync after a delay, and return the number of members that its quorum had."""
+    def heal(self, commit: CommitId) -> None:
+        """Take that commit as a joiner does."""
+        wanted = {"host": "", "at_least": 0, "at_most": None, "count": 2, "among": None, "avoid": []}
+        _await([self.register(), self.call("/donors", **wanted)])
+        self._take(commit, "/confirm", lambda: Holding(self.member, self._epoch, commit))
+        _await([self.call("/taken")])
+
+    def enter(self) -> Future[Any]:
+        """Become a member. The result comes once the registry awaits it."""
+        self.call("/cut_off")
+        self._lighthouse.heartbeat(self._name, _WAIT)
+        self._report_progress(is_member=True)
+        return self._publish()
+
+    def sync(self, delay_s: float) -> int:
+        """Reach a sync after a delay, and commit it. Return the number of members that its quorum had."""
         time.sleep(delay_s)
-        self.call("/progress", outer_step=outer_step, at_sync=True, left=False, voters=self._voters)
-        address = self._addresses[0]
-        quorum = self.lighthouse.quorum(self.name, _WAIT, address, address, outer_step, len(self._addresses))
-        for step in (outer_step, outer_step + 1):
-            self.call("/progress", outer_step=step, at_sync=False, left=False, voters=self._voters)
-        self.call("/held", outer_step=outer_step + 1, state_hash=1, host=address, load=0)
-        return len(quorum.participants)
+        parent, ranks = self.commit, len(self._addresses)
+        assert parent is not None
+        self.waits_since, self._waiting_ranks = time.monotonic(), ranks
+        self._report_progress(at_sync=True)
+        quorum = self._lighthouse.quorum(
+            replica_id=self._name,
+            timeout=_WAIT,
+            store_address=self._addresses[0],
+            step=parent.outer_step,
+            world_size=ranks,
+            data=None if self._kept_group is None else {"group": self._kept_group},
+        )
+        members, name = len(quorum.participants), f"{quorum.quorum_id} {quorum.created.seconds} {quorum.created.nanos}"
+        commit = CommitId(parent.outer_step + 1, int(hashlib.blake2b(name.encode(), digest_size=7).hexdigest(), 16))
+        self.waits_since, self._waiting_ranks = time.monotonic(), 1
+        self._take(commit, "/vote", lambda: Vote(self.member, self._epoch, commit, parent, members, 1, gives_up=False))
+        self._waiting_ranks, self._kept_group = 0, commit.quorum
+        self._report_progress(at_sync=False)
+        self._publish()
+        return members
+
+    def report_wait(self) -> None:
+        """Report for the grace window: all ranks wait for a quorum, and rank 0 for the commit."""
+        for rank in range(self._waiting_ranks):
+            self.call("/waiting", **WaitReport(self.member, rank, time.monotonic() - self.waits_since)._asdict())
+
+    def _take(self, commit: CommitId, target: str, ask: Callable[[], Vote | Holding]) -> None:
+        """Ask until the registry has decided. Raise RuntimeError unless it confirms the commit."""
+        outcome = Outcome.UNDECIDED
+        while outcome is Outcome.UNDECIDED:
+            outcome = Outcome(self.call(target, **ask()._asdict()).result(_WAIT.total_seconds())["outcome"])
+        if outcome is not Outcome.COMMITTED:
+            raise RuntimeError(f"the registry answered {target} of {self.member} with {outcome.name}")
+        self.commit = commit
+
+    def _publish(self) -> Future[Any]:
+        assert self.commit is not None
+        self.call("/held", **StateReport(*self.member, self.commit, 1, self._addresses[0], 0)._asdict())
+        return self._report_progress(**self.commit._asdict())
+
+    def _report_progress(self, **fields: Any) -> Future[Any]:
+        self._progress = self._progress._replace(**fields)
+        return self.call("/progress", **self._progress._asdict())
 
 
 class _Crowd:
@@ -170,23 +244,22 @@ class _Crowd:
         count, began = self.count, time.monotonic()
         threading.Thread(target=self._receive, daemon=True).start()
         for slot in range(count):
-            self._start(slot)
+            self._start(Member(slot, 0), CommitId(0))
         _await([stand_in.register() for stand_in in self._stand_ins.values()])
-        _await([stand_in.call("/roll") for stand_in in self._stand_ins.values()])
-        for stand_in in self._stand_ins.values():
-            stand_in.lighthouse.heartbeat(stand_in.name, _WAIT)
-        self._beat()
+        _await([stand_in.enter() for stand_in in self._stand_ins.values()])
         threading.Thread(target=self._probe, daemon=True).start()
         start = {"start_s": time.monotonic() - began, "start_cpu_s": self._cpu_s()}
         members: list[int] = []
-        quorum_s, notice_s = [], []
+        quorum_s, commit_s, notice_s = [], [], []
         began, cpu_s = time.monotonic(), self._cpu_s()
         self._probes.clear()
         with ThreadPoolExecutor(count) as pool:
             for outer_step in range(syncs):
                 arrival = time.monotonic()
                 members += self._sync(pool, outer_step, _SPREAD * interval_s)
-                quorum_s.append(time.monotonic() - arrival - _SPREAD * interval_s)
+                met_at = max(stand_in.waits_since for stand_in in self._stand_ins.values())
+                quorum_s.append(met_at - arrival - _SPREAD * interval_s)
+                commit_s.append(time.monotonic() - met_at)
                 notice_s.append(self._replace(outer_step % count))
                 time.sleep(max(0.0, arrival + interval_s - time.monotonic()))
         return start | {
@@ -194,14 +267,15 @@ class _Crowd:
             "interval_s": (time.monotonic() - began) / syncs,
             "fewest_members": min(members),
             "quorum_s": max(0.0, statistics.median(quorum_s)),
+            "commit_s": statistics.median(commit_s),
             "notice_s": statistics.median(notice_s),
             "probe_s": max(self._probes, default=0.0),
             "memory_mb": self._server.memory_info().rss / 1e6,
             "threads": self._server.num_threads(),
         }
 
-    def _start(self, slot: int, incarnation: int = 0) -> None:
-        stand_in = self._stand_ins[slot] = _StandIn(self, slot, incarnation)
+    def _start(self, member: Member, commit: CommitId | None) -> None:
+        stand_in = self._stand_ins[member.slot] = _StandIn(self, member, commit)
         self._links.register(stand_in.end.descriptor, selectors.EVENT_READ, stand_in)
 
     def _receive(self) -> None:
@@ -215,14 +289,11 @@ class _Crowd:
                     key.data.end.close()
 
     def _sync(self, pool: ThreadPoolExecutor, outer_step: int, spread_s: float) -> list[int]:
-        delays = random.Random(outer_step)
-        requests = {
-            pool.submit(stand_in.sync, outer_step, delays.uniform(0, spread_s)): stand_in
-            for stand_in in self._stand_ins.values()
-        }
-        while waiting := wait(requests, _POLL_S).not_done:
-            for request in waiting:
-                requests[request].call("/roll")
+        delays, grace_s = random.Random(outer_step), self._config.diloco.grace_s
+        requests = [pool.submit(stand_in.sync, delays.uniform(0, spread_s)) for stand_in in self._stand_ins.values()]
+        while wait(requests, grace_s and grace_s / _REPORTS_PER_WINDOW).not_done:
+            for stand_in in self._stand_ins.values():
+                stand_in.report_wait()
         return [request.result() for request in requests]
 
     def _replace(self, slot: int) -> float:
@@ -235,33 +306,11 @@ class _Crowd:
         victim.end.cut_off()
         while not all(slot in stand_in.ends for stand_in in others):
             time.sleep(0.05)
-        self._start(slot, victim.member["incarnation"] + 1)
-        joiner = self._stand_ins[slot]
-        wanted = {"host": "", "at_least": 0, "at_most": None, "count": 2, "among": None, "avoid": []}
-        _await([joiner.register(), joiner.call("/donors", **wanted), joiner.call("/taken")])
+        self._start(Member(slot, victim.member.incarnation + 1), None)
+        assert victim.commit is not None
+        self._stand_ins[slot].heal(victim.commit)
+        _await([self._stand_ins[slot].enter()])
         return max((stand_in.ends[slot] for stand_in in others), default=began) - began
-
-    def _beat(self) -> None:
-        """Begin to send the heartbeats of all Managers, and those for the relay. With a window there are only those."""
-        timeout_ms, known_ms = self._config.lighthouse.heartbeat_timeout_ms, self._config.known_death_ms
-        period_s = known_ms / 1000 / MANAGER_HEARTBEATS_PER_TIMEOUT
-        if self._config.relays_heartbeats:
-            period_s = min(period_s, timeout_ms / 1000 / HEARTBEATS_PER_TIMEOUT)
-        count = self.count
-
-        def beat(first: int) -> None:
-            while True:
-                began = time.monotonic()
-                for stand_in in filter(None, map(self._stand_ins.get, range(first, count, _BEATING))):
-                    if self._config.diloco.grace_s is None:
-                        stand_in.lighthouse.heartbeat(stand_in.name, _WAIT)
-                    if self._config.relays_heartbeats:
-                        stand_in.call("/heartbeat", id=stand_in.name, valid_ms=timeout_ms)
-                time.sleep(max(0.0, began + period_s - time.monotonic()))
-
-        for first in range(min(count, _BEATING)):
-            threading.Thread(target=beat, args=(first,), daemon=True).start()
-            time.sleep(period_s / _BEATING)
 
     def _probe(self) -> None:
         while True:

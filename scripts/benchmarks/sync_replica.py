@@ -41,6 +41,7 @@ from elastic_train.diloco.updates.contribution import Contribution
 from elastic_train.diloco.updates.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.updates.outer_state import FlatFragment
 from elastic_train.exchange.reconfigurable_group import Group
+from elastic_train.lighthouse.members import Member
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.replica.memory_files import MemoryFiles
 from elastic_train.tensors.shards import raw_bytes
@@ -291,7 +292,7 @@ class _Replica(_Trained):
         tokens = [1000 * (member + 2) for member in range(world)]
         self._all_moves = [moves_of(member, self._moves.numel()) for member in range(world)]
         self._weights = averaging_weights(tokens, [True] * world)
-        quorum = Quorum(key=1, number=1, replica_ids=tuple(map(str, range(world))), rank=rank)
+        quorum = Quorum(key=1, number=1, members=tuple(Member(slot, 1) for slot in range(world)), rank=rank)
         self._contribution = Contribution(
             fragment=0,
             report=_report(rank, tokens[rank]),
@@ -310,7 +311,6 @@ class _Replica(_Trained):
                 weighting="tokens",
                 bucket_bytes=bucket_bytes,
                 on_fault_point=lambda point: None,
-                guard=lambda reports: None,
                 on_quorum=lambda number, reports: None,
             )
             for method in METHODS

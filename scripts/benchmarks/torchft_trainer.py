@@ -28,7 +28,7 @@ from torchtitan.trainer import Trainer
 
 from elastic_train.config import RunConfig
 from elastic_train.diloco.model_tensors import synced_tensors
-from elastic_train.replica.engines.manager import listen_at
+from elastic_train.replica.engines.torchft.manager import listen_at
 from elastic_train.replica.engines.torchft.transport import MeteredHTTPTransport
 from elastic_train.replica.titan.lr_schedule import lr_step, set_lr_step
 from elastic_train.replica.titan.translate import translate

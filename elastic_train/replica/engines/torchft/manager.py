@@ -154,7 +154,7 @@ def make_healing_manager(
 ) -> ReplicaManager:
     """Build this rank's Manager for the torchft engine. It starts heartbeats, so survivors may wait for it."""
     connect_timeout = timedelta(seconds=config.connect_timeout_s)
-    with _listen_at(address.host):
+    with listen_at(address.host):
         manager = ReplicaManager(
             hook=hook,
             on_quorum=on_quorum,
@@ -187,7 +187,7 @@ def make_healing_manager(
 
 
 @contextmanager
-def _listen_at(host: str) -> Iterator[None]:
+def listen_at(host: str) -> Iterator[None]:
     """Bind a Manager built in this block to one address. torchft would bind it to all."""
     original = torchft.manager.ManagerServer
 
