@@ -7,12 +7,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elastic_train.lighthouse.donor_choice import LEASE_S, DonorRequest, HeldState, Holder, Leases, choose_donors
-from elastic_train.lighthouse.members import Member, PeerEntry
+from elastic_train.lighthouse.members import CommitId, Holding, Member, PeerEntry
 from elastic_train.lighthouse.registry import IncarnationEnded, Registry
 from tests.support.clocks import ManualClock
 
 HOSTS = st.sampled_from(["a", "b"])
-STATES = st.builds(HeldState, outer_step=st.integers(0, 3), state_hash=st.integers(-1, 1))
+STATES = st.builds(HeldState, commit=st.builds(CommitId, st.integers(0, 3), st.just(0)), state_hash=st.integers(-1, 1))
 REQUESTS = st.builds(
     DonorRequest,
     slot=st.integers(0, 5),
@@ -31,7 +31,7 @@ def holder(slot: int, *held: HeldState, incarnation: int = 0, host: str = "a", l
 
 
 def state(outer_step: int, state_hash: int = 7) -> HeldState:
-    return HeldState(outer_step=outer_step, state_hash=state_hash)
+    return HeldState(commit=CommitId(outer_step), state_hash=state_hash)
 
 
 def donor_request(
@@ -232,6 +232,15 @@ def test_an_unreachable_replica_is_no_donor() -> None:
     registry.register(0, entry(3))
     answer = registry.assign_donors(donor_request())
     assert [donor.addresses for donor in answer.donors] == [("http://a:3",)]
+
+
+def test_a_state_that_the_commit_log_does_not_have_is_not_offered() -> None:
+    registry = registry_of(3)
+    registry.record_holding(Holding(Member(0, 0), registry.state.epoch, CommitId(1)))
+    registry.record_state(1, 0, state(2), host="a", load=0)
+    registry.record_state(2, 0, replace(state(1), commit=CommitId(1, 99)), host="a", load=0)
+    assert registry.assign_donors(donor_request()).outer_step == 1
+    assert members(registry, donor_request()) == [(0, 0), (1, 0)]
 
 
 ACTIONS = st.lists(

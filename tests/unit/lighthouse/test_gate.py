@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from http.client import HTTPConnection, HTTPResponse
 from typing import Any
+from urllib.parse import quote
 
 import pytest
 
@@ -27,14 +28,17 @@ TOKEN = "the-token"
 WAIT_S = 30.0
 WAIT = timedelta(seconds=WAIT_S)
 KILL = "/replica/replica_7:abc/kill"
+OWN = "replica_0:run.1"
+"""The replica that the controller can end."""
 
 
 class Gated:
     """A Lighthouse behind its gate, which can be restarted at its address."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, has_tls: bool = True) -> None:
         self.authority = Authority()
-        self.tls = identity(self.authority)
+        self.tls = identity(self.authority) if has_tls else None
+        self.killed: list[str] = []
         self.strangers: queue.Queue[str] = queue.Queue()
         self.reserved = ReservedPort(HOST, 0)
         self.port = self.reserved.number
@@ -45,8 +49,19 @@ class Gated:
         self.server = load_native().LighthouseServer(bind=f"{HOST}:0", min_replicas=1, join_timeout_ms=10)
         inner = int(self.server.address().rpartition(":")[2])
         self.gate = Gate(
-            HOST, self.port, lighthouse_port=inner, tls=self.tls, token=TOKEN, on_stranger=self.strangers.put
+            HOST,
+            self.port,
+            lighthouse_port=inner,
+            tls=self.tls,
+            token=TOKEN,
+            on_stranger=self.strangers.put,
+            kill=self.kill,
         )
+
+    def kill(self, replica_id: str) -> bool:
+        if replica_id == OWN:
+            self.killed.append(replica_id)
+        return replica_id == OWN
 
     def stop(self) -> None:
         self.gate.close()
@@ -63,8 +78,8 @@ class Gated:
 
 
 @pytest.fixture
-def gated() -> Iterator[Gated]:
-    lighthouse = Gated()
+def gated(request: pytest.FixtureRequest) -> Iterator[Gated]:
+    lighthouse = Gated(has_tls=getattr(request, "param", True))
     yield lighthouse
     lighthouse.stop()
     lighthouse.reserved.close()
@@ -150,10 +165,33 @@ def test_the_token_lets_a_kill_through_as_bearer_or_as_cookie_of_the_page_itself
     assert gated.ask("POST", KILL, Cookie=cookie, Origin=f"http://{HOST}:1")[0].status == 403
 
 
+def test_a_kill_goes_to_the_controller_only_with_the_token(gated: Gated) -> None:
+    assert (gated.ask("POST", f"/replica/{OWN}/kill")[0].status, gated.killed) == (403, [])
+    assert gated.ask("POST", f"/replica/{OWN}/kill", Authorization=f"Bearer {TOKEN}")[0].status == 200
+    assert gated.killed == [OWN]
+
+
+@pytest.mark.parametrize("gated", [False], indirect=True)
+def test_without_tls_a_plain_client_gets_its_quorum(gated: Gated) -> None:
+    assert members(gated.address, "replica_0:a") == ["replica_0:a"]
+    assert "replica_0:a" in gated.ask("GET", "/status")[1]
+    assert gated.strangers.empty()
+
+
+@pytest.mark.parametrize("gated", [False], indirect=True)
+def test_without_tls_a_kill_needs_no_token(gated: Gated) -> None:
+    assert gated.ask("GET", f"/replica/{OWN}/kill")[0].status == 404
+    assert "failed to find replica" in gated.ask("POST", KILL)[1]
+    assert gated.ask("POST", f"/replica/{quote(OWN)}/kill")[0].status == 200
+    assert gated.killed == [OWN]
+
+
 def test_the_probe_fails_if_only_the_gate_is_alive(gated: Gated) -> None:
     assert is_responding(gated.address, WAIT_S)
     with contextlib.closing(ReservedPort(HOST, 0)) as nothing:
-        alone = Gate(HOST, 0, lighthouse_port=nothing.number, tls=gated.tls, token=TOKEN, on_stranger=print)
+        alone = Gate(
+            HOST, 0, lighthouse_port=nothing.number, tls=gated.tls, token=TOKEN, on_stranger=print, kill=gated.kill
+        )
         with contextlib.closing(alone):
             assert not is_responding(f"http://{HOST}:{alone.port}", WAIT_S)
 
@@ -200,7 +238,7 @@ def test_a_long_head_is_refused(gated: Gated) -> None:
         assert is_closed(connection)
 
 
-def test_there_is_a_gate_only_with_an_identity_and_an_own_lighthouse(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_gate_has_tls_only_with_an_identity_and_an_own_lighthouse(monkeypatch: pytest.MonkeyPatch) -> None:
     assert gate_tls(LighthouseConfig()) is None
     tls = identity(Authority())
     monkeypatch.setattr(gate_module, "host_tls", lambda: tls)

@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_train.lighthouse.members import Membership, PeerEntry, parse
+from elastic_train.lighthouse.members import Member, Membership, PeerEntry, ReplicaIds, parse
 
 SLOTS = st.integers(0, 2)
 INCARNATIONS = st.integers(0, 3)
@@ -126,3 +126,13 @@ EMPTY = {"peers": {}, "ended": {}, "retired": [], "suspects": {}}
 def test_an_invalid_membership_is_refused(value: Any) -> None:
     with pytest.raises(ValueError, match="invalid Membership"):
         parse(Membership, value)
+
+
+@given(st.builds(Member, st.integers(0, 9999), st.integers(0, 10**9)))
+def test_an_id_at_the_lighthouse_names_one_incarnation_of_one_run_and_hides_its_token(member: Member) -> None:
+    ids = ReplicaIds("the-token")
+    replica_id = ids.of(member)
+    assert ids.member(replica_id) == member
+    assert ReplicaIds("another").member(replica_id) is None
+    assert ids.member(f"{replica_id}\n") is None
+    assert "the-token" not in replica_id

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from elastic_train.lighthouse.members import TEXT_LIMIT, Membership, PeerEntry
+from elastic_train.lighthouse.members import TEXT_LIMIT, Membership, PeerEntry, RegistryStart
 from elastic_train.lighthouse.registry import IncarnationEnded, Registry, RegistryServer
 from elastic_train.lighthouse.registry_client import RegistrationRefused, RegistryClient
 from elastic_train.net.http_client import RequestFailed, RequestRefused, request_json
@@ -112,7 +112,7 @@ def test_a_registry_that_starts_anew_revives_no_replica(keep, server: RegistrySe
 
 def test_a_registry_serves_its_initial_membership(keep) -> None:
     membership = Membership(peers={0: entry(1)}, ended={0: 0, 2: 5}, retired=(3, 2))
-    server = RegistryServer("127.0.0.1", 0, TOKEN, membership=membership)
+    server = RegistryServer("127.0.0.1", 0, TOKEN, registry=Registry(start=RegistryStart(membership=membership)))
     try:
         newcomer = keep(RegistryClient(server.url, TOKEN))
         assert newcomer.fetch_membership() == membership
@@ -188,7 +188,7 @@ def test_an_outage_of_the_registry_logs_two_lines(
 REGISTRATION = {"slot": 0, "incarnation": 0, "addresses": list(RANKS)}
 
 
-@pytest.mark.parametrize("target", ["/roll", "/register", "/ended", "/held", "/donors", "/taken", "/retired"])
+@pytest.mark.parametrize("target", ["/roll", "/register", "/ended", "/held", "/donors", "/taken", "/retired", "/vote"])
 def test_a_client_without_the_token_gets_401(keep, server: RegistryServer, client: RegistryClient, target: str) -> None:
     with pytest.raises(RequestRefused, match="401"):
         keep(RegistryClient(server.url, "another")).send(target, REGISTRATION).result(TIMEOUT_S)

@@ -2,7 +2,16 @@ from typing import Any
 
 import pytest
 
-from elastic_train.lighthouse.members import DonorList, ListedDonor, parse
+from elastic_train.lighthouse.members import (
+    CommitId,
+    DonorList,
+    LinkReport,
+    ListedDonor,
+    Member,
+    StateReport,
+    WaitReport,
+    parse,
+)
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.net.http_client import RequestRefused
@@ -14,7 +23,7 @@ HASH = -(2**63)
 
 
 def hold(client: RegistryClient, slot: int, outer_step: int, incarnation: int = 0) -> None:
-    client.report_state(slot, incarnation, outer_step=outer_step, state_hash=HASH, host="a")
+    client.report_state(StateReport(slot, incarnation, CommitId(outer_step), HASH, "a", 0))
 
 
 def slots(donor_list: DonorList | None) -> list[int]:
@@ -76,6 +85,16 @@ def test_no_client_waits_for_a_registry_that_is_away(server: RegistryServer, cli
     client.release_donors(0, 0)
     assert client.request_donors(1, 0, "a", at_least=0, count=1) is None
     assert not client.report_retired(2)
+    assert not client.report_links(LinkReport(Member(0, 0), 0, (1,)))
+    assert client.report_wait(WaitReport(Member(0, 0), 0, 1.0)) == ()
+    assert client.fetch_cut_off(Member(0, 0)) is None
+
+
+def test_a_replica_learns_that_it_is_cut_off(client: RegistryClient) -> None:
+    for slot in (0, 1):
+        client.register(slot, 0, RANKS)
+    assert client.report_links(LinkReport(Member(0, 0), 0, (1,)))
+    assert [client.fetch_cut_off(Member(slot, 0)) for slot in (0, 1)] == [(), (0,)]
 
 
 def test_every_client_learns_of_the_retired_in_one_order(keep, server: RegistryServer, client: RegistryClient) -> None:
@@ -95,11 +114,11 @@ def test_a_state_report_restores_donor_and_retirements_in_a_restarted_registry(
     successor = successor_of(server)
     try:
         fresh = keep(RegistryClient(successor.url, TOKEN))
-        assert fresh.request_donors(1, 0, "a", at_least=0, count=1) == DonorList()
         hold(client, 0, 5, incarnation=1)
+        assert client.refresh(TIMEOUT_S)
         donor_list = fresh.request_donors(1, 0, "a", at_least=0, count=1)
         assert donor_list is not None
-        assert [donor.addresses for donor in donor_list.donors] == [RANKS]
+        assert (donor_list.outer_step, [donor.addresses for donor in donor_list.donors]) == (5, [RANKS])
         assert fresh.fetch_membership().retired == (3, 2)
     finally:
         successor.close()
@@ -117,14 +136,26 @@ def test_the_order_of_the_retired_outlives_the_registry(keep, server: RegistrySe
 
 MEMBER = {"slot": 1, "incarnation": 0}
 GOOD_REQUEST = MEMBER | {"host": "a", "at_least": 0, "at_most": None, "count": 1, "among": None, "avoid": []}
-GOOD_STATE = MEMBER | {"outer_step": 1, "state_hash": 1, "host": "a b.é", "load": 0}
-GOOD_HEARTBEAT = MEMBER | {"id": "replica_1", "valid_ms": 0}
-GOOD_PROGRESS = MEMBER | {"outer_step": -1, "at_sync": True, "left": False, "voters": 0}
+GOOD_STATE = MEMBER | {"commit": [1, 5], "state_hash": 1, "host": "a b.é", "load": 0}
+GOOD_HOLDING = {"member": [1, 0], "epoch": [0, 1], "commit": [1, 5]}
+GOOD_VOTE = GOOD_HOLDING | {"parent": [0, 0], "participants": 1, "state_hash": None, "gives_up": False}
+GOOD_WAIT = {"member": [1, 0], "rank": 0, "waited_s": None}
+GOOD_LINKS = {"member": [1, 0], "rank": 0, "unreached": []}
+GOOD_PROGRESS = MEMBER | {"outer_step": -1, "at_sync": True, "left": False, "is_member": True, "quorum": 0}
 
 
 @pytest.mark.parametrize(
     ("target", "body"),
-    [("/donors", GOOD_REQUEST), ("/held", GOOD_STATE), ("/heartbeat", GOOD_HEARTBEAT), ("/progress", GOOD_PROGRESS)],
+    [
+        ("/donors", GOOD_REQUEST),
+        ("/held", GOOD_STATE),
+        ("/holding", GOOD_HOLDING),
+        ("/confirm", GOOD_HOLDING),
+        ("/vote", GOOD_VOTE),
+        ("/waiting", GOOD_WAIT),
+        ("/links", GOOD_LINKS),
+        ("/progress", GOOD_PROGRESS),
+    ],
 )
 def test_a_valid_request_body_is_accepted(client: RegistryClient, target: str, body: Any) -> None:
     assert client.send(target, body).exception(TIMEOUT_S) is None
@@ -135,7 +166,8 @@ def test_a_valid_request_body_is_accepted(client: RegistryClient, target: str, b
     [
         ("/held", []),
         ("/held", {**GOOD_STATE, "slot": -1}),
-        ("/held", {**GOOD_STATE, "outer_step": -1}),
+        ("/held", {**GOOD_STATE, "commit": [-1, 5]}),
+        ("/held", {**GOOD_STATE, "host": "a\0b"}),
         ("/held", {**GOOD_STATE, "state_hash": 2**63}),
         ("/held", {**GOOD_STATE, "state_hash": "1"}),
         ("/held", {**GOOD_STATE, "host": None}),
@@ -151,8 +183,14 @@ def test_a_valid_request_body_is_accepted(client: RegistryClient, target: str, b
         ("/taken", {"slot": 0}),
         ("/retired", {"slot": None}),
         ("/retired", 3),
-        ("/heartbeat", {**GOOD_HEARTBEAT, "id": "a\0b"}),
-        ("/heartbeat", {**GOOD_HEARTBEAT, "valid_ms": -1}),
+        ("/holding", {**GOOD_HOLDING, "epoch": None}),
+        ("/confirm", {**GOOD_HOLDING, "member": [1]}),
+        ("/vote", {**GOOD_VOTE, "participants": 0}),
+        ("/vote", {**GOOD_VOTE, "parent": None}),
+        ("/vote", {**GOOD_VOTE, "gives_up": 0}),
+        ("/waiting", {**GOOD_WAIT, "waited_s": -1}),
+        ("/links", {**GOOD_LINKS, "unreached": [-1]}),
+        ("/cut_off", {"slot": 0}),
         ("/progress", {**GOOD_PROGRESS, "outer_step": -2}),
         ("/progress", {**GOOD_PROGRESS, "at_sync": 1}),
         ("/progress", {**GOOD_PROGRESS, "left": "false"}),

@@ -1,16 +1,19 @@
 """No request breaks the registry for its clients, and no answer breaks a client."""
 
 import json
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from typing import Any
 
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
 from elastic_train.event_types import REPLICA_LIMIT
+from elastic_train.lighthouse.grace_window import GraceWindow
 from elastic_train.lighthouse.liveness import is_responding
-from elastic_train.lighthouse.members import INT64, DonorList, Membership, parse
-from elastic_train.lighthouse.registry import RegistryServer
+from elastic_train.lighthouse.members import INT64, DonorList, Membership, Outcome, Slots, Verdict, parse
+from elastic_train.lighthouse.registry import Registry, RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.net.http_client import RequestRefused
 from tests.support.canned_server import CannedServer
@@ -19,33 +22,77 @@ from tests.support.mutations import changed, damaged, fuzz
 
 MEMBER = {"slot": 1, "incarnation": 2}
 PEER = MEMBER | {"addresses": ["http://127.0.0.1:1"]}
+HOLDING = {"member": [1, 2], "epoch": [0, 1], "commit": [3, 7]}
 REQUESTS = {
     "/register": PEER,
     "/suspect": MEMBER,
     "/ended": MEMBER,
     "/retired": {"slot": 1},
     "/taken": MEMBER,
-    "/held": MEMBER | {"outer_step": 3, "state_hash": -5, "host": "a", "load": 0},
-    "/heartbeat": MEMBER | {"id": "replica_1", "valid_ms": 100},
+    "/held": MEMBER | {"commit": [3, 7], "state_hash": -5, "host": "a", "load": 0},
+    "/progress": MEMBER | {"outer_step": 3, "at_sync": True, "left": False, "is_member": True, "quorum": 7},
+    "/holding": HOLDING,
+    "/confirm": HOLDING,
+    "/vote": HOLDING | {"commit": [4, 8], "parent": [3, 7], "participants": 1, "state_hash": -5, "gives_up": False},
+    "/waiting": {"member": [1, 2], "rank": 0, "waited_s": 2.5},
+    "/links": {"member": [1, 2], "rank": 0, "unreached": [0]},
+    "/cut_off": MEMBER,
     "/donors": MEMBER | {"host": "a", "at_least": 0, "at_most": 9, "count": 2, "among": [0], "avoid": [[0, 1]]},
 }
 
 
-@fuzz()
+@contextmanager
+def running() -> Iterator[tuple[RegistryServer, RegistryClient]]:
+    """A registry with a window and two replicas. The second holds the head, so that a valid vote is counted."""
+    registry = Registry(window=GraceWindow(1.0, 1))
+    with (
+        closing(RegistryServer("127.0.0.1", 0, TOKEN, registry=registry)) as server,
+        closing(RegistryClient(server.url, TOKEN)) as client,
+    ):
+        for target, body in (("/register", PEER | {"slot": 0}), ("/register", PEER), ("/holding", HOLDING)):
+            client.send(target, body).result(60.0)
+        yield server, client
+
+
+@pytest.mark.parametrize("target", REQUESTS)
+def test_the_requests_are_valid_before_they_are_changed(target: str) -> None:
+    with running() as (_, client):
+        assert client.send(target, REQUESTS[target]).exception(60.0) is None
+
+
+@fuzz(200)
 @given(sent=st.one_of(st.tuples(st.just(target), changed(body)) for target, body in REQUESTS.items()))
-@example(sent=("/heartbeat", REQUESTS["/heartbeat"] | {"valid_ms": 10**400}))
+@example(sent=("/waiting", REQUESTS["/waiting"] | {"waited_s": 10**400}))
+@example(sent=("/vote", REQUESTS["/vote"] | {"participants": 2}))
+@example(sent=("/holding", HOLDING | {"commit": None}))
 @example(sent=("/register", PEER | {"addresses": []}))
 @example(sent=("/register", PEER | {"addresses": ["\ud800"]}))
 @example(sent=("/ended", MEMBER | {"incarnation": INT64}))
 @example(sent=("/retired", {"slot": REPLICA_LIMIT}))
-def test_a_request_is_refused_or_leaves_a_membership_that_clients_accept(
-    registry: RegistryServer, sent: tuple[str, Any]
-) -> None:
-    with closing(RegistryClient(registry.url, TOKEN)) as sender:
-        assert isinstance(sender.send(*sent).exception(60.0), RequestRefused | None)
-    # A new client gets the whole membership, and ends a link that brings an invalid one.
-    with closing(RegistryClient(registry.url, TOKEN)) as newcomer:
-        assert newcomer.refresh(60.0)
+def test_a_request_is_refused_or_leaves_a_registry_that_clients_accept(sent: tuple[str, Any]) -> None:
+    with running() as (server, sender):
+        answer = sender.send(*sent)
+        assert sender.refresh(60.0)
+        # Only a vote may wait, for those of the other participants.
+        if answer.done() or sent[0] != "/vote":
+            assert isinstance(answer.exception(60.0), RequestRefused | None)
+        server.registry.awaited()
+        # A new client gets the whole membership, and ends a link that brings an invalid one.
+        with closing(RegistryClient(server.url, TOKEN)) as newcomer:
+            assert newcomer.refresh(60.0)
+            parse(Slots, newcomer.send("/cut_off", MEMBER).result(60.0))
+
+
+@fuzz()
+@given(changed({"outcome": 3, "state_hash": -5}))
+@example({"outcome": 3, "state_hash": INT64})
+def test_a_verdict_fits_a_broadcast_or_is_refused(answer: Any) -> None:
+    try:
+        verdict = parse(Verdict, answer)
+    except ValueError:
+        return
+    assert isinstance(verdict.outcome, Outcome)
+    assert -INT64 <= verdict.state_hash < INT64
 
 
 @fuzz()

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from elastic_train.lighthouse import registry_link
 from elastic_train.lighthouse.members import (
     Changes,
+    Epoch,
     GroupPlan,
     JoinStage,
     Member,
@@ -166,8 +167,9 @@ CHANGES = st.builds(
         retired=NUMBERS.map(lambda count: (2, 0, 1)[:count]),
     ),
     progress=st.dictionaries(
-        SLOTS, st.builds(ReplicaProgress, NUMBERS, NUMBERS, st.booleans(), st.booleans(), NUMBERS)
+        SLOTS, st.builds(ReplicaProgress, NUMBERS, NUMBERS, st.booleans(), st.booleans(), st.booleans(), NUMBERS)
     ),
+    epoch=st.builds(Epoch, NUMBERS, NUMBERS),
     readiness=st.dictionaries(
         SLOTS, st.builds(Readiness, incarnation=NUMBERS, number=NUMBERS, plans=st.sampled_from([(), PLANNING.plans]))
     ),
@@ -184,8 +186,8 @@ def test_the_changes_add_up_to_the_whole_however_many_are_sent_at_once(steps):
             version, delta = original.since(version)
             copy.apply(parse(Changes, json.loads(encode(delta.to_json()))))
             assert (copy.membership, copy.progress) == (original.membership, original.progress)
-            assert copy.readiness == original.readiness
-            assert original.since(version) == (version, Changes())
+            assert (copy.readiness, copy.epoch) == (original.readiness, original.epoch)
+            assert original.since(version) == (version, Changes(epoch=original.epoch))
 
 
 def test_a_change_names_only_its_own_slot():
@@ -199,7 +201,8 @@ def test_a_change_names_only_its_own_slot():
 @given(
     changed(
         {
-            "membership": {"peers": {}, "ended": {"0": 3}, "retired": [2]},
+            "membership": {"peers": {}, "ended": {"0": 3}, "retired": [2], "suspects": {}},
+            "epoch": [1, 2],
             "progress": {"1": list(AT_SYNC)},
             "readiness": {"1": PLANNING.to_json()},
         }

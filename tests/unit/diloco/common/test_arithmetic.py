@@ -10,19 +10,15 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_train.diloco.common import arithmetic
 from elastic_train.diloco.common.arithmetic import Difference, WeightedSum, encode
 from elastic_train.diloco.compress import BLOCK, FLOAT32, make_codec
 from elastic_train.diloco.updates.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.updates.outer_state import OuterState
-from elastic_train.diloco.updates.outer_step import outer_step, probe
+from elastic_train.diloco.updates.outer_step import outer_step
 from tests.support.peer_groups import without_kernels
 
-CPU = torch.device("cpu")
 CODECS = ("none", "bf16", "int8", "int4")
 OUTER = OuterOptimizer(lr=0.7, momentum=0.9, nesterov=True, weight_decay=0.0)
-PROBE = 5347179948956740055
-"""Every processor and every accelerator must compute it."""
 
 optimizers = st.builds(
     OuterOptimizer,
@@ -144,29 +140,6 @@ def test_tensors_that_do_not_fit_never_reach_a_kernel():
             wrong()
 
 
-def test_the_probe_is_the_same_with_kernels_and_with_torch(monkeypatch):
-    assert probe(CPU) == PROBE
-    monkeypatch.setattr(arithmetic, "make_codec", without_kernels)
-    assert probe(CPU) == PROBE
-
-
-def test_the_probe_notices_a_fused_multiply_add(monkeypatch):
-    def fused(self, d, anchor, momentum, *, anchor_out, momentum_out):
-        d.add_(anchor * self.weight_decay)
-        momentum_out.copy_(momentum.double() * np.float32(self.momentum) + d)
-        torch.sub(anchor, (d + momentum_out * self.momentum) * self.lr, out=anchor_out)
-
-    monkeypatch.setattr(arithmetic, "make_codec", without_kernels)
-    monkeypatch.setattr(OuterOptimizer, "step", fused)
-    assert probe(CPU) != PROBE
-
-
-def test_the_probe_notices_subnormal_numbers_that_are_flushed(request):
-    request.addfinalizer(lambda: torch.set_flush_denormal(False))
-    assert torch.set_flush_denormal(True)
-    assert probe(CPU) != PROBE
-
-
 @pytest.mark.slow
 def test_unlike_processors_and_releases_share_no_cache_file(tmp_path):
     source = "from elastic_train.kernel_compiler import kernel\nprint(kernel('i8()')(lambda: {})())"
@@ -178,18 +151,3 @@ def test_unlike_processors_and_releases_share_no_cache_file(tmp_path):
         return int(ran.stdout), len(list(tmp_path.glob("cache/**/*.nbi")))
 
     assert [run(1), run(1), run(1, NUMBA_CPU_NAME="generic"), run(2)] == [(1, 1), (1, 1), (1, 2), (2, 3)]
-
-
-@pytest.mark.slow
-@pytest.mark.extended
-def test_kernels_for_the_oldest_processor_give_the_same_probe_without_a_cache(tmp_path):
-    (blocked := tmp_path / "a file").touch()
-    program = "import torch, elastic_train.diloco.updates.outer_step as step; print(step.probe(torch.device('cpu')))"
-    settings = {
-        "NUMBA_CPU_NAME": "generic",
-        "NUMBA_BOUNDSCHECK": "1",
-        "NUMBA_CACHE_DIR": str(blocked / "cache"),
-        "NUMBA_CACHE_LOCATOR_CLASSES": "UserProvidedCacheLocator",
-    }
-    ran = subprocess.run([sys.executable, "-c", program], env=os.environ | settings, capture_output=True, check=True)
-    assert int(ran.stdout) == PROBE

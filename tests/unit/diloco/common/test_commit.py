@@ -1,429 +1,363 @@
-"""The two-phase commit, with all ranks of all replicas in threads and fake groups between them."""
+"""Commits at a real registry, with each rank in a thread. A timeout of an hour ends no wait here."""
 
 import itertools
-import threading
-from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future
 from dataclasses import replace
-from typing import Any, Literal
+from types import SimpleNamespace
 
 import pytest
 
+from elastic_train import runtime
+from elastic_train.config import DilocoConfig
+from elastic_train.diloco.common import commit as commit_module
 from elastic_train.diloco.common.attempt import AttemptResult
-from elastic_train.diloco.common.commit import CommitOutcome, CommitProtocol, CommitResult
-from elastic_train.diloco.common.in_doubt import AttemptLog, AttemptReply, AttemptState
+from elastic_train.diloco.common.commit import CommitResult, Committer, HeldCommit
 from elastic_train.diloco.common.quorum import Quorum
-from elastic_train.diloco.common.reports import MemberStatus, Vote, VoteChoice, classify
-from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
-from elastic_train.exchange.communicator import ExchangeError
+from elastic_train.diloco.common.reports import classify
+from elastic_train.diloco.engine import SyncFailed
+from elastic_train.futures import in_daemon_thread
+from elastic_train.lighthouse.members import CommitId, Member, Outcome, RegistryStart, Vote
+from elastic_train.lighthouse.registry import Registry, RegistryServer
+from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.tensors.hashes import combine
+from tests.support.identities import TOKEN
 from tests.support.replica_groups import together
 from tests.support.reports import NEWEST, REPORT
+from tests.support.sync_fakes import RecordedEvents
+from tests.support.waiting import wait_until
 
-TIMEOUT_S = 30.0
-KEY = 0xAB
-ATTEMPT = "ab.7"
-
-SlotAndRank = tuple[int, int]
-"""Slot and rank."""
-Fault = Literal["deaf", "incomplete", "ignorant", "elsewhere"]
-"""What befalls a rank. Deaf: its group breaks in the vote, and only the others have seen it end. Incomplete: not all
-data came. Ignorant: not even the metadata came. Elsewhere: it was in another quorum than the other ranks."""
+HOST, WAIT_S, NEVER_S = "127.0.0.1", 30.0, 3600.0
+_, COMMITTED, ABORTED, MISMATCH, STALE = Outcome
+PARENT, CHILD, RIVAL = CommitId(NEWEST, 5), CommitId(NEWEST + 1, 0xAB), CommitId(NEWEST + 1, 0xCD)
 
 
-class AllGather:
-    """An all-gather between threads."""
+class Watched(Registry):
+    """A registry that records the votes, and loses its answers to the ``deaf`` slots."""
 
-    def __init__(self, size: int) -> None:
-        self._rows: list[list[int]] = [[] for _ in range(size)]
-        self._here = threading.Barrier(size)
+    def __init__(self, start):
+        super().__init__(start=start)
+        self.votes, self.deaf = [], set()
 
-    def gather(self, index: int, row: Sequence[int]) -> list[list[int]]:
-        self._rows[index] = list(row)
-        self._here.wait(TIMEOUT_S)
-        rows = list(self._rows)
-        self._here.wait(TIMEOUT_S)
-        return rows
+    def vote(self, vote):
+        answer, is_lost = super().vote(vote), vote.member.slot in self.deaf
+        self.votes.append(vote)
+        return Future() if is_lost else answer
 
-
-class FakePeerGroup:
-    """A rank's group with its peers."""
-
-    def __init__(self, index: int, all_gather: AllGather, *, broken: bool, deaf: bool) -> None:
-        self._index, self._all_gather = index, all_gather
-        self._broken, self._deaf = broken, deaf
-        self.aborted = False
-        self.vote: Vote | None = None
-
-    def gather_ints(self, row: Sequence[int]) -> list[list[int]]:
-        self.vote = Vote.from_ints(row)
-        if self._broken:
-            raise ExchangeError("a peer is gone")
-        rows = self._all_gather.gather(self._index, row)
-        if self._deaf:
-            raise ExchangeError("a peer went too early")
-        return rows
-
-    def abort(self) -> None:
-        self.aborted = True
+    def await_vote(self, slot):
+        wait_until(lambda: any(vote.member.slot == slot for vote in self.votes))
 
 
-class World:
-    """Replicas of equally many ranks, which hold what they need for a candidate unless a fault says otherwise."""
-
-    def __init__(
-        self,
-        *,
-        replicas: int = 2,
-        ranks: int = 2,
-        faults: dict[SlotAndRank, Fault] | None = None,
-        reports: dict[int, dict[str, Any]] | None = None,
-        parts: dict[SlotAndRank, int] | None = None,
-        dead: frozenset[int] = frozenset(),
-        silent: frozenset[int] = frozenset(),
-        doubt_timeout_s: float = TIMEOUT_S,
-    ) -> None:
-        """
-        Args:
-            reports: by slot, what is not as usual in its metadata.
-            parts: hashes of candidates that are not as usual.
-            dead: in doubts, slots that no process is left of.
-            silent: in doubts, slots that do not answer.
-        """
-        self.faults = faults or {}
-        self.replicas, self.ranks = replicas, ranks
-        self.parts = parts or {}
-        self.dead, self.silent = dead, silent
-        self.doubt_timeout_s = doubt_timeout_s
-        self.reports = [
-            replace(REPORT, slot=slot, incarnation=10 + slot, **(reports or {}).get(slot, {}))
-            for slot in range(replicas)
-        ]
-        self.statuses = classify(self.reports)
-        self.attempt_logs = [AttemptLog() for _ in range(replicas)]
-        self.points: dict[SlotAndRank, list[str]] = {rank_id: [] for rank_id in self.rank_ids}
-        self.questions: list[tuple[int, int]] = []
-        self.alive = 0
-        broken = {rank for (_, rank), fault in self.faults.items() if fault in ("incomplete", "ignorant")}
-        groups = [AllGather(replicas) for _ in range(ranks)]
-        self.peer_groups = {
-            (slot, rank): FakePeerGroup(
-                slot, groups[rank], broken=rank in broken, deaf=self.faults.get((slot, rank)) == "deaf"
-            )
-            for slot, rank in self.rank_ids
-        }
+class Rank:
+    def __init__(self, client, slot, replica_group, start, config):
+        self.held = HeldCommit(client, Member(slot, 0), replica_group.rank, start)
+        self.hooks, self.events, self.error = RecordedEvents(), RecordedEvents(), None
+        self.committer = Committer(
+            self.held,
+            config=config,
+            replica_group=replica_group,
+            group=SimpleNamespace(errored=lambda: self.error),
+            hooks=self.hooks,
+            sync_events=self.events,
+        )
 
     @property
-    def rank_ids(self) -> list[SlotAndRank]:
-        return list(itertools.product(range(self.replicas), range(self.ranks)))
+    def fault_points(self):
+        return [point for _, point in self.hooks.of("on_fault_point")]
 
-    def run(self) -> dict[SlotAndRank, CommitResult]:
-        """Let all vote at the same time. Raises what the first of them raises."""
-        replica_groups = [together(self.ranks) for _ in range(self.replicas)]
-        with ThreadPoolExecutor(len(self.rank_ids)) as pool:
-            outcome = {
-                (slot, rank): pool.submit(self._run_rank, slot, rank, replica_groups[slot][rank])
-                for slot, rank in self.rank_ids
-            }
-        return {rank_id: decision.result() for rank_id, decision in outcome.items()}
+    @property
+    def doubts(self):
+        return [call[1:3] for call in self.events.of("on_doubt_resolved")]
 
-    def of_replicas(self) -> list[CommitResult]:
-        """Let all vote; the end of each replica's attempt, which is the same on all its ranks but for the time."""
-        ends = {rank_id: replace(decision, doubt_s=0.0) for rank_id, decision in self.run().items()}
-        assert all(ends[slot, rank] == ends[slot, 0] for slot, rank in self.rank_ids)
-        return [ends[slot, 0] for slot in range(self.replicas)]
 
-    def replies(self) -> list[AttemptReply]:
-        """What the attempt log of each replica says of the attempt."""
-        return [attempt_log.answer(ATTEMPT, ()) for attempt_log in self.attempt_logs]
+class Run:
+    """Replicas of equally many ranks, in one attempt at ``CHILD``."""
 
-    def candidate(self, slot: int) -> int:
-        return combine([self.parts.get((slot, rank), rank) for rank in range(self.ranks)])
+    def __init__(self, keep, starts=(PARENT, PARENT), *, ranks=1, reports=None, **timeouts):
+        """``reports``: by slot, what is not as usual in its report."""
+        self._keep, self.server = keep, None
+        self.members = tuple(Member(slot, 0) for slot in range(len(starts)))
+        self.reports = [
+            replace(REPORT, slot=slot, quorum=PARENT.quorum, **(reports or {}).get(slot, {}))
+            for slot in range(len(starts))
+        ]
+        self._restarts = itertools.count()
+        self.restart_registry()
+        config = DilocoConfig(**{"timeout_s": NEVER_S, "quorum_timeout_s": NEVER_S} | timeouts)
+        self.replicas = [
+            [
+                Rank(keep(RegistryClient(self.server.url, TOKEN)), slot, group, start, config)
+                for group in together(ranks)
+            ]
+            for slot, start in enumerate(starts)
+        ]
+        wait_until(lambda: not self.registry.awaited())
 
-    def attempt(self, slot: int, rank: int) -> AttemptResult:
-        fault = self.faults.get((slot, rank))
-        if fault == "ignorant":
-            return AttemptResult()
-        return AttemptResult(
-            quorum=Quorum(
-                key=KEY + (fault == "elsewhere"),
-                number=1,
-                replica_ids=tuple(f"replica_{i}:x" for i in range(self.replicas)),
-                rank=slot,
-            ),
-            reports=self.reports,
-            statuses=self.statuses,
-            complete=fault != "incomplete",
+    def restart_registry(self):
+        port = 0
+        if self.server is not None:
+            port = int(self.server.url.rpartition(":")[2])
+            self.server.close()
+        self.registry = Watched(RegistryStart(restarts=next(self._restarts), replicas=self.members))
+        self.server = self._keep(RegistryServer(HOST, port, TOKEN, registry=self.registry))
+
+    def attempt(self, slot):
+        quorum = Quorum(key=CHILD.quorum, number=1, members=self.members, rank=slot)
+        return AttemptResult(quorum=quorum, reports=self.reports, statuses=classify(self.reports), complete=True)
+
+    def vote(self, slot, *, attempts=None, hashes=None):
+        """Start a replica's vote. The arguments give, by rank, what is not as usual."""
+        attempts, hashes = attempts or {}, hashes or {}
+        return self.start(
+            slot, lambda committer, rank: committer.vote(attempts.get(rank, self.attempt(slot)), hashes.get(rank, rank))
         )
 
-    def _run_rank(self, slot: int, rank: int, replica_group: ReplicaGroup) -> CommitResult:
-        protocol = CommitProtocol(
-            slot=slot,
-            replica_group=replica_group,
-            peer_group=self.peer_groups[slot, rank],  # type: ignore[arg-type]
-            attempt_log=self.attempt_logs[slot],
-            peers=self,  # type: ignore[arg-type]
-            on_fault_point=self.points[slot, rank].append,
-            on_wait=self._is_alive,
-            doubt_timeout_s=self.doubt_timeout_s,
-        )
-        return protocol.run(self.attempt(slot, rank), self.parts.get((slot, rank), rank))
+    def confirm(self, slot, commit):
+        return self.start(slot, lambda committer, _: committer.confirm(commit)).result(WAIT_S)
 
-    def _is_alive(self) -> None:
-        self.alive += 1
+    def start(self, slot, act):
+        """Return the future of the result, which must be the same on all ranks."""
 
-    # What the protocol asks of ``Peers``.
+        def on_all_ranks():
+            ranks = self.replicas[slot]
+            started = [in_daemon_thread(act, rank.committer, number) for number, rank in enumerate(ranks)]
+            (result,) = {future.result() for future in started}
+            return result
 
-    def ask(self, slot: int, incarnation: int, attempt: str, dead: frozenset[int]) -> AttemptReply | None:
-        self.questions.append((slot, incarnation))
-        return None if slot in self.silent else self.attempt_logs[slot].answer(attempt, dead)
+        return in_daemon_thread(on_all_ranks)
 
-    def is_dead(self, slot: int, incarnation: int) -> bool:
-        assert incarnation == 10 + slot
-        return slot in self.dead
+    def commit_alone(self, slot, commit, parent=PARENT):
+        vote = Vote(Member(slot, 0), self.registry.state.epoch, commit, parent, 1, 0, False)
+        assert self.registry.vote(vote).result(0).outcome is COMMITTED
+
+    def held(self):
+        """Return each replica's commit, which must be the same on all its ranks."""
+        assert all(rank.held.commit == ranks[0].held.commit for ranks in self.replicas for rank in ranks)
+        return [ranks[0].held.commit for ranks in self.replicas]
 
 
-NOVOTE, ABORTED, UNKNOWN = (
-    AttemptReply(state=AttemptState.NOVOTE),
-    AttemptReply(state=AttemptState.ABORTED),
-    AttemptReply(state=AttemptState.UNKNOWN),
-)
+def results(*votes):
+    return [vote.result(WAIT_S) for vote in votes]
 
 
-def committed(candidate: int) -> AttemptReply:
-    return AttemptReply(state=AttemptState.COMMITTED, candidate=candidate)
+def outcomes(*votes):
+    return [result.outcome for result in results(*votes)]
 
 
-@pytest.mark.parametrize("ranks", [1, 2])
-def test_replicas_with_equal_candidates_commit(ranks: int) -> None:
-    world = World(ranks=ranks)
-    candidate = combine(range(ranks))
+@pytest.mark.parametrize("ranks", [1, 3])
+def test_replicas_with_equal_candidates_commit(keep, ranks):
+    run = Run(keep, ranks=ranks)
 
-    ends = world.of_replicas()
+    ends = results(run.vote(0), run.vote(1))
 
-    assert (
-        ends
-        == [CommitResult(outcome=CommitOutcome.COMMITTED, candidate_hash=candidate, voted=True, group_is_intact=True)]
-        * 2
-    )
-    assert world.replies() == [committed(candidate)] * 2
-    assert set(map(tuple, world.points.values())) == {("vote", "commit")}
-    assert world.questions == []
-    assert not any(peer_group.aborted for peer_group in world.peer_groups.values())
+    assert ends == [CommitResult(outcome=COMMITTED, state_hash=combine(range(ranks)))] * 2
+    assert ends[0].has_committed
+    assert run.held() == [CHILD] * 2
+    assert sorted(vote.member.slot for vote in run.registry.votes) == [0, 1]
+    for rank in itertools.chain(*run.replicas):
+        assert (rank.fault_points, rank.doubts) == (["vote", "commit"], [])
 
 
-@pytest.mark.parametrize("fault", ["incomplete", "ignorant", "elsewhere"])
+def test_all_ranks_show_signs_of_life_while_a_vote_is_missing(keep):
+    run = Run(keep, ranks=2)
+    first = run.vote(0)
+
+    wait_until(lambda: all(rank.hooks.of("on_wait") for rank in run.replicas[0]))
+
+    assert run.held() == [PARENT] * 2
+    assert [rank.committer.is_waiting for rank in run.replicas[0]] == [True, False]
+    assert outcomes(first, run.vote(1)) == [COMMITTED] * 2
+    assert not run.replicas[0][0].committer.is_waiting
+
+
+@pytest.mark.parametrize("fault", ["incomplete", "no reports", "another quorum", "other reports"])
 @pytest.mark.parametrize("rank", [0, 1])
-def test_a_replica_with_a_rank_that_lacks_data_lets_no_member_commit(fault: Fault, rank: int) -> None:
-    world = World(faults={(1, rank): fault})
+def test_a_replica_with_a_rank_that_lacks_data_lets_no_member_commit(keep, fault, rank):
+    run = Run(keep, ranks=2)
+    usual = run.attempt(1)
+    attempt = {
+        "incomplete": replace(usual, complete=False),
+        "no reports": AttemptResult(),
+        "another quorum": replace(usual, quorum=replace(usual.quorum, key=RIVAL.quorum)),
+        "other reports": replace(usual, reports=[replace(report, tokens=3) for report in usual.reports]),
+    }[fault]
+    sound = run.vote(0)
 
-    sound, lacking = world.of_replicas()
+    (lacking,) = results(run.vote(1, attempts={rank: attempt}))
 
-    assert (lacking.outcome, lacking.voted, lacking.group_is_intact) == (CommitOutcome.ABORTED, False, False)
-    assert lacking.reason == "another rank of this replica lacks data"
-    assert (sound.outcome, sound.voted, sound.doubt) == (CommitOutcome.ABORTED, True, None)
-    assert sound.reason == "a replica voted no"
-    # With another name for the attempt, or none, no peer will ever ask for it under this one.
-    unnamed = rank == 0 and fault in ("ignorant", "elsewhere")
-    assert world.replies() == [ABORTED, UNKNOWN if unnamed else NOVOTE]
-    assert not any("commit" in passed for passed in world.points.values())
-
-
-def test_a_replica_that_lacks_data_leaves_its_attempt_closed_under_its_own_name() -> None:
-    world = World(faults={(1, 0): "elsewhere"})
-
-    world.run()
-
-    assert world.attempt_logs[1].answer("ac.7", ()) == NOVOTE
+    assert lacking == CommitResult(outcome=ABORTED, reason="another rank of this replica lacks data")
+    if rank == 0 and fault in ("no reports", "another quorum"):
+        # Rank 0 cannot name its peer's attempt. That peer gives up when the engine aborts the group.
+        for peer in run.replicas[0]:
+            peer.error = RuntimeError("a peer is gone")
+    assert outcomes(sound) == [ABORTED]
+    assert run.held() == [PARENT] * 2
+    assert not any("commit" in rank.fault_points for rank in itertools.chain(*run.replicas))
 
 
 @pytest.mark.parametrize(
-    "row", [{"outer_step": NEWEST - 1}, {"finite": False}, {"state_hash": 2}], ids=["behind", "non-finite", "diverged"]
+    "report",
+    [{"outer_step": NEWEST - 1}, {"finite": False}, {"state_hash": 2}],
+    ids=["behind", "non-finite", "diverged"],
 )
-def test_a_member_outside_the_average_abstains_and_the_others_commit(row: dict[str, Any]) -> None:
-    world = World(replicas=3, reports={2: row})
-    assert world.statuses[:2] == [MemberStatus.OK] * 2
+def test_a_member_outside_the_average_learns_of_the_commit_and_takes_nothing(keep, report):
+    run = Run(keep, [PARENT] * 3, ranks=2, reports={2: report})
 
-    *ends, left_out = world.of_replicas()
+    *ends, left_out = results(*map(run.vote, range(3)))
 
-    assert [end.outcome for end in ends] == [CommitOutcome.COMMITTED] * 2
-    assert (left_out.outcome, left_out.voted, left_out.group_is_intact) == (CommitOutcome.LEFT_OUT, False, True)
-    # A member that abstains has no say in whether the others committed.
-    assert world.replies() == [committed(world.candidate(0))] * 2 + [UNKNOWN]
-    assert world.points[2, 0] == ["vote"]
-    assert [world.peer_groups[2, rank].vote for rank in range(2)] == [Vote(choice=VoteChoice.ABSTAIN)] * 2
-    assert world.peer_groups[0, 1].vote == Vote(choice=VoteChoice.YES, candidate=world.candidate(0))
+    assert [end.has_committed for end in ends] == [True] * 2
+    assert (left_out.outcome, left_out.is_left_out, left_out.has_committed) == (COMMITTED, True, False)
+    assert run.held() == [CHILD, CHILD, PARENT]
+    assert run.replicas[2][0].fault_points == ["vote"]
 
 
-def test_a_member_outside_the_average_that_lacks_data_aborts() -> None:
-    world = World(replicas=3, reports={2: {"finite": False}}, faults={(2, 1): "incomplete"})
+def test_a_member_outside_the_average_that_lacks_data_does_not_stop_the_others(keep):
+    run = Run(keep, [PARENT] * 3, reports={2: {"finite": False}})
+    assert outcomes(run.vote(2, attempts={0: replace(run.attempt(2), complete=False)})) == [ABORTED]
+    assert run.replicas[2][0].held.registry.refresh(WAIT_S)
+    assert outcomes(run.vote(0), run.vote(1)) == [COMMITTED] * 2
 
-    *ends, lacking = world.of_replicas()
 
-    # The others heard the vote of rank 0.
-    assert world.peer_groups[2, 0].vote == Vote(choice=VoteChoice.NO)
-    assert [end.outcome for end in ends] == [CommitOutcome.COMMITTED] * 2
-    assert (lacking.outcome, lacking.voted) == (CommitOutcome.ABORTED, False)
-    assert world.replies()[2] == UNKNOWN
+def test_an_attempt_without_participants_is_aborted_without_a_vote(keep):
+    run = Run(keep, [PARENT], reports={0: {"finite": False}})
+    assert (outcomes(run.vote(0)), run.registry.votes) == ([ABORTED], [])
 
 
 @pytest.mark.parametrize(("replicas", "other", "minority"), [(3, 0, [0]), (3, 1, [1]), (2, 1, [1]), (2, 0, [1])])
-def test_differing_candidates_are_committed_by_no_member(replicas: int, other: int, minority: list[int]) -> None:
-    world = World(replicas=replicas, parts={(other, 1): 99})
+def test_differing_candidates_are_committed_by_no_member(keep, replicas, other, minority):
+    run = Run(keep, [PARENT] * replicas, ranks=2)
 
-    ends = world.of_replicas()
+    ends = results(*(run.vote(slot, hashes={1: 99} if slot == other else {}) for slot in range(replicas)))
 
-    assert {end.outcome for end in ends} == {CommitOutcome.MISMATCH}
+    assert {(end.outcome, end.reason) for end in ends} == {
+        (MISMATCH, "replicas computed different candidates from the same data")
+    }
     assert [slot for slot, end in enumerate(ends) if end.is_in_minority] == minority
-    assert {end.reason for end in ends} == {"replicas computed different candidates from the same data"}
-    assert not any(end.group_is_intact or end.voted for end in ends)
-    assert world.replies() == [ABORTED] * replicas
+    assert run.held() == [PARENT] * replicas
 
 
-def test_a_mismatch_that_one_rank_saw_is_known_to_the_other() -> None:
-    world = World(replicas=3, parts={(2, 0): 99}, faults={(2, 0): "deaf", (0, 1): "deaf"})
-
-    ends = world.of_replicas()
-
-    assert {(end.outcome, end.doubt) for end in ends} == {(CommitOutcome.MISMATCH, None)}
-    assert [end.is_in_minority for end in ends] == [False, False, True]
-
-
-@pytest.mark.parametrize("rank", [0, 1])
-def test_a_replica_commits_if_any_rank_saw_the_vote_pass(rank: int) -> None:
-    world = World(faults={(1, rank): "deaf"})
-
-    sound, torn = world.of_replicas()
-
-    assert (sound.outcome, sound.group_is_intact) == (CommitOutcome.COMMITTED, True)
-    # Its group must be set up anew all the same.
-    assert (torn.outcome, torn.group_is_intact, torn.doubt) == (CommitOutcome.COMMITTED, False, None)
-    assert world.replies() == [committed(world.candidate(0))] * 2
-    assert world.points[1, rank] == ["vote", "commit"]
-    assert [rank_id for rank_id, peer_group in world.peer_groups.items() if peer_group.aborted] == [(1, rank)]
+def test_a_replica_learns_that_others_have_synced_without_it(keep):
+    run = Run(keep)
+    waiting = run.vote(0)
+    run.registry.await_vote(0)
+    run.commit_alone(1, RIVAL)
+    assert [(end.outcome, end.reason) for end in results(waiting)] == [
+        (STALE, "other replicas have synced without this one")
+    ]
+    assert run.held()[0] == PARENT
 
 
-def test_a_replica_aborts_without_queries_if_one_rank_saw_the_vote_refused() -> None:
-    world = World(faults={(0, 0): "deaf", (1, 1): "elsewhere"})
-
-    sound, _ = world.of_replicas()
-
-    assert (sound.outcome, sound.doubt) == (CommitOutcome.ABORTED, None)
-    assert world.questions == []
-    assert world.replies() == [ABORTED, NOVOTE]
-
-
-def test_a_member_that_saw_nothing_learns_that_a_peer_committed() -> None:
-    world = World(faults={(1, 0): "deaf", (1, 1): "deaf"})
-    candidate = world.candidate(0)
-
-    sound, doubted = world.of_replicas()
-
-    assert (sound.outcome, sound.doubt) == (CommitOutcome.COMMITTED, None)
-    assert doubted == CommitResult(
-        outcome=CommitOutcome.COMMITTED,
-        candidate_hash=candidate,
-        voted=True,
-        reason="the vote broke off, and no replica had seen it pass",
-        doubt="commit",
+@pytest.mark.parametrize("has_committed", [False, True])
+@pytest.mark.parametrize("cause", ["death", "broken group", "timeout"])
+def test_a_replica_gives_up_and_still_learns_how_the_attempt_has_ended(keep, monkeypatch, cause, has_committed):
+    run, skipped_s = Run(keep, timeout_s=NEVER_S / 2), 0.0
+    monkeypatch.setattr(
+        commit_module,
+        "runtime",
+        SimpleNamespace(**vars(runtime) | {"monotonic": lambda: runtime.monotonic() + skipped_s}),
     )
-    assert world.replies() == [committed(candidate)] * 2
-    assert [world.points[1, rank] for rank in (0, 1)] == [["vote", "commit"]] * 2
-    assert set(world.questions) == {(0, 10)}
+    run.registry.deaf = {0}
+    waiting = run.vote(0)
+    run.registry.await_vote(0)
+    if has_committed:
+        assert outcomes(run.vote(1)) == [COMMITTED]
+    run.registry.deaf = set()
+
+    if cause == "death":
+        run.registry.record_ended(1, 0)
+    elif cause == "timeout":
+        skipped_s = NEVER_S / 2
+    else:
+        run.replicas[0][0].error = RuntimeError("a peer is gone")
+
+    assert outcomes(waiting) == [COMMITTED if has_committed else ABORTED]
+    assert run.registry.votes[-1].gives_up
+    assert run.held()[0] == (CHILD if has_committed else PARENT)
 
 
-def test_a_member_that_saw_nothing_learns_that_a_peer_never_voted_yes() -> None:
-    world = World(faults={(0, 0): "incomplete", (0, 1): "ignorant"})
+@pytest.mark.parametrize("has_committed", [False, True])
+def test_a_replica_asks_a_restarted_registry_again(keep, has_committed):
+    run = Run(keep, ranks=2)
+    run.registry.deaf = {0}
+    waiting = run.vote(0)
+    run.registry.await_vote(0)
+    if has_committed:
+        assert outcomes(run.vote(1)) == [COMMITTED]
 
-    lacking, doubted = world.of_replicas()
+    run.restart_registry()
 
-    assert lacking.outcome is CommitOutcome.ABORTED
-    assert (doubted.outcome, doubted.doubt, doubted.voted) == (CommitOutcome.ABORTED, "abort", True)
-    assert world.replies() == [NOVOTE, ABORTED]
-    assert world.points[1, 0] == ["vote"]
-
-
-def test_no_member_commits_if_none_saw_the_vote_pass() -> None:
-    world = World(replicas=3, faults={(slot, rank): "deaf" for slot in range(3) for rank in range(2)})
-
-    ends = world.of_replicas()
-
-    assert {(end.outcome, end.doubt) for end in ends} == {(CommitOutcome.ABORTED, "abort")}
-    assert world.replies() == [ABORTED] * 3
+    assert outcomes(waiting, *([] if has_committed else [run.vote(1)]))[0] is COMMITTED
+    assert run.held() == [CHILD] * 2
+    assert run.replicas[0][0].doubts == [(NEWEST + 1, "commit")]
 
 
-@pytest.mark.parametrize("ranks", [1, 2])
-def test_an_attempt_in_doubt_does_not_wait_for_dead_members(ranks: int) -> None:
-    world = World(
-        ranks=ranks, faults={(slot, rank): "deaf" for slot in range(2) for rank in range(ranks)}, dead=frozenset({0, 1})
-    )
-
-    ends = world.of_replicas()
-
-    assert [end.doubt for end in ends] == ["abort"] * 2
-    assert world.questions == []
-
-
-def test_an_unresolved_doubt_raises_replica_broken() -> None:
-    world = World(
-        faults={(slot, rank): "deaf" for slot in range(2) for rank in range(2)},
-        silent=frozenset({0, 1}),
-        doubt_timeout_s=0.0,
-    )
-
-    with pytest.raises(ReplicaBroken, match="whether sync 7 succeeded could not be resolved"):
-        world.run()
-
-    assert world.replies() == [AttemptReply(state=AttemptState.DOUBT)] * 2
-    assert not any("commit" in passed for passed in world.points.values())
+def test_a_silent_registry_fails_the_sync_and_no_rank_takes_a_state(keep):
+    run = Run(keep, ranks=2, quorum_timeout_s=0.01)
+    run.server.close()
+    for act in (
+        lambda committer, rank: committer.vote(run.attempt(0), 0),
+        lambda committer, _: committer.confirm(CHILD),
+    ):
+        for failed in [in_daemon_thread(act, rank.committer, 0) for rank in run.replicas[0]]:
+            with pytest.raises(SyncFailed, match=r"did not answer within diloco\.quorum_timeout_s"):
+                failed.result(WAIT_S)
+    assert run.held() == [PARENT] * 2
 
 
-def test_a_member_that_abstained_is_not_asked() -> None:
-    faults: dict[SlotAndRank, Fault] = {(slot, rank): "deaf" for slot in range(2) for rank in range(2)}
-    world = World(replicas=3, reports={2: {"outer_step": NEWEST - 1}}, faults=faults)
-
-    *ends, left_out = world.of_replicas()
-
-    assert {end.doubt for end in ends} == {"abort"}
-    assert left_out.outcome is CommitOutcome.LEFT_OUT
-    assert {slot for slot, _ in world.questions} == {0, 1}
+def leave():
+    raise InterruptedError
 
 
-def test_ranks_show_signs_of_life_while_an_attempt_is_in_doubt() -> None:
-    """Rank 0 asks for a while, and all ranks say that they live."""
-    world = World(faults={(1, 0): "deaf", (1, 1): "deaf"})
-    answer, asked = world.ask, threading.Event()
-
-    def answers_late(slot: int, incarnation: int, attempt: str, dead: frozenset[int]) -> AttemptReply | None:
-        if not asked.is_set():
-            asked.set()
-            return None
-        return answer(slot, incarnation, attempt, dead)
-
-    world.ask = answers_late  # type: ignore[method-assign]
-
-    assert world.of_replicas()[1].outcome is CommitOutcome.COMMITTED
-    assert world.alive >= 2
+def test_a_replica_that_leaves_during_its_vote_ends_the_attempt(keep):
+    run = Run(keep)
+    run.replicas[0][0].hooks.on_wait = leave
+    with pytest.raises(InterruptedError):
+        results(run.vote(0))
+    assert run.replicas[0][0].held.registry.refresh(WAIT_S)
+    assert outcomes(run.vote(1)) == [ABORTED]
 
 
-FATES: list[Fault | None] = [None, "deaf", "incomplete"]
+def test_a_commit_whose_only_holder_leaves_without_its_answer_does_not_block_the_others(keep):
+    run = Run(keep, reports={1: {"finite": False}})
+    run.registry.deaf, run.replicas[0][0].hooks.on_wait = {0}, leave
+    before = run.registry.state.epoch
+    with pytest.raises(InterruptedError):
+        results(run.vote(0))
+    wait_until(lambda: run.registry.state.epoch > before and not run.registry.awaited())
+    run.commit_alone(1, RIVAL)
 
 
-@pytest.mark.parametrize("first", FATES, ids=str)
-def test_replicas_reach_the_same_outcome_under_any_faults_of_their_ranks(first: Fault | None) -> None:
-    rank_ids = list(itertools.product(range(2), range(2)))
-    for rest in itertools.product(FATES, repeat=3):
-        faults = {rank_id: fate for rank_id, fate in zip(rank_ids, (first, *rest), strict=True) if fate is not None}
-        world = World(faults=faults)
+# -- copies ------------------------------------------------------------------------------------------------------------
 
-        ends = world.of_replicas()
 
-        lacking = "incomplete" in faults.values()
-        seen = list(faults.values()).count("deaf") < 4
-        expected = CommitOutcome.COMMITTED if seen and not lacking else CommitOutcome.ABORTED
-        assert [end.outcome for end in ends] == [expected] * 2, faults
-        assert {answer.state for answer in world.replies()} <= (
-            {AttemptState.COMMITTED}
-            if expected is CommitOutcome.COMMITTED
-            else {AttemptState.ABORTED, AttemptState.NOVOTE}
-        ), faults
+def test_a_joiner_takes_a_copy_only_if_the_log_has_it(keep):
+    run = Run(keep, [CHILD, None], ranks=2)
+    assert not run.confirm(1, RIVAL)
+    assert (run.held()[1], run.replicas[1][0].held.key) == (None, 0)
+    assert run.confirm(1, CHILD)
+    assert (run.held()[1], run.replicas[1][0].held.key) == (CHILD, CHILD.quorum)
+
+
+def test_a_confirmation_that_arrives_after_the_report_for_a_new_epoch_is_ignored(keep, monkeypatch):
+    run, answers = Run(keep, [PARENT, PARENT, None]), []
+    run.commit_alone(1, CHILD)
+    run.commit_alone(1, CommitId(NEWEST + 2, 1), CHILD)
+
+    def confirm_before_the_donor_dies(holding):
+        answers.append(Registry.confirm(run.registry, holding))
+        run.registry.record_ended(1, 0)
+        return answers[-1]
+
+    monkeypatch.setattr(run.registry, "confirm", confirm_before_the_donor_dies)
+
+    assert not run.confirm(2, CHILD)
+    assert answers[0].result(0).outcome is COMMITTED
+    assert run.held()[2] is None
+
+
+def test_a_replica_that_drops_the_head_lets_the_others_go_on_from_their_commit(keep):
+    run = Run(keep, [PARENT, CHILD])
+    before = run.registry.state.epoch
+    run.replicas[1][0].held.drop()
+    wait_until(lambda: run.registry.state.epoch > before)
+    assert not run.confirm(1, CHILD)
+    run.commit_alone(0, RIVAL)

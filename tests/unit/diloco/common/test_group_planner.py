@@ -7,19 +7,20 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from datetime import timedelta
+from types import SimpleNamespace
 
 import psutil
 import pytest
 import torch
 
-from elastic_train.diloco.common import group_planner
+from elastic_train.diloco.common import group_planner, quorum
 from elastic_train.diloco.common.group_planner import GroupPlanner, likely_quorums, planner_of
-from elastic_train.diloco.common.quorum import Quorum, QuorumFailed, await_members, replica_name
+from elastic_train.diloco.common.quorum import LighthouseSettings, QuorumFailed, QuorumRequest
 from elastic_train.exchange.communicator import Collective, GlooCommunicator, Operation
 from elastic_train.exchange.prepared_groups import PreparedState
 from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.exchange.store import open_store
-from elastic_train.lighthouse.members import JoinStage, Member, Readiness
+from elastic_train.lighthouse.members import JoinStage, Member, Readiness, ReplicaIds, replica_name
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
 from scripts.testbed import nccl_like
@@ -39,6 +40,13 @@ class Rank:
         self.planner = GroupPlanner(
             self.group.prepared, self.client, member=member, rank=rank, host=HOST, is_enabled=run.is_enabled
         )
+        settings = LighthouseSettings(
+            address="", member=member, token=TOKEN, connect_timeout_s=NEVER_S, sends_heartbeats=False
+        )
+        self.request = QuorumRequest(
+            settings, replica_group=Alone(), store=run.store, group=self.group, is_dead=lambda *peer: peer in run.dead
+        )
+        assert self.request.open()
 
     def wait_for_states(self, *states):
         """Wait until its prepared groups are in these states, and return their addresses."""
@@ -60,7 +68,7 @@ class Run:
         self.pool, self.registry, self.store = pool, RegistryServer(HOST, 0, TOKEN), open_store(HOST)
         self.controller = RegistryClient(self.registry.url, TOKEN)
         self.library, self.connect_s, self.ranks = None, 60.0, []
-        self.is_enabled = True
+        self.is_enabled, self.formed, self.dead = True, None, set()
         self._keys = itertools.count(1)
         self.gate = threading.Event()
         """Prepared groups connect only while it is set."""
@@ -84,24 +92,27 @@ class Run:
             self.ranks.remove(rank)
             rank.close()
 
+    def form(self, ranks):
+        """Set the Lighthouse's next answer."""
+        store, ids = f"{HOST}:{self.store.port}", ReplicaIds(TOKEN)
+        members = [SimpleNamespace(replica_id=ids.of(rank.member), store_address=store, data=None) for rank in ranks]
+        created = SimpleNamespace(seconds=0, nanos=0)
+        self.formed = SimpleNamespace(quorum_id=next(self._keys), created=created, participants=members)
+
     def attempt(self, ranks):
         """Sum in a new group of these ranks. Return whether it was prepared: on all, or on none."""
-        key, address = next(self._keys), f"{HOST}:{self.store.port}"
-        ids = tuple(f"{replica_name(rank.member[0])}:run" for rank in ranks)
+        self.form(ranks)
 
         def act(quorum_rank, rank):
             rank.planner.on_sync_started()
-            quorum = Quorum(key=key, number=key, replica_ids=ids, rank=quorum_rank)
-            await_members(
-                quorum, address, rank=0, ended=lambda members: (), timeout_s=NEVER_S, prepared=rank.group.prepared
-            )
-            rank.group.configure(f"{address}/sync/{key}", "", quorum_rank, len(ranks), key)
+            rank.request.send(0)
+            rank.request.take()
             rows = torch.zeros(len(ranks), 1)
             rank.group.start(Operation(Collective.ALL_GATHER, torch.tensor([float(quorum_rank)]), rows)).wait()
             return rows.flatten().tolist()
 
         assert list(self.pool.map(act, itertools.count(), ranks)) == [list(range(len(ranks)))] * len(ranks)
-        return not any(f"sync/{key}/" in name for name in self.store.list_keys())
+        return not any(f"group/{ranks[0].request.quorum.key}/" in name for name in self.store.list_keys())
 
     def sync(self, ranks, *, is_intact=True):
         was_prepared = self.attempt(ranks)
@@ -125,11 +136,13 @@ def run(monkeypatch):
     connect = GlooCommunicator.connect
 
     def behind_gate(communicator, setup):
-        if "/sync/" not in setup.address:
+        if "/group/" not in setup.address:
             run.gate.wait()
         connect(communicator, setup)
 
     monkeypatch.setattr(GlooCommunicator, "connect", behind_gate)
+    lighthouse = SimpleNamespace(heartbeat=lambda *_: None, quorum=lambda **_: run.formed)
+    monkeypatch.setattr(quorum, "LighthouseClient", lambda address, connect_timeout: lighthouse)
     with ThreadPoolExecutor(12) as pool, closing(Run(pool)) as run:
         yield run
 
@@ -276,11 +289,13 @@ def test_a_group_that_was_offered_in_a_failed_rendezvous_is_not_used_later(run):
     *survivors, victim = run.begin(3)
     run.kill(victim)
     survivors[0].wait_for_states(READY)
-    quorum = Quorum(key=99, number=1, replica_ids=("replica_0:run", "replica_1:run"), rank=0)
-    prepared, address = survivors[0].group.prepared, f"{HOST}:{run.store.port}"
+    run.form(survivors)
+    run.dead.add(survivors[1].member)
+    request = survivors[0].request
+    request.send(0)
     with pytest.raises(QuorumFailed):
-        await_members(quorum, address, rank=0, ended=lambda members: members[1:], timeout_s=NEVER_S, prepared=prepared)
-    assert prepared.take(99) is None
+        request.take()
+    assert survivors[0].group.prepared.take(request.quorum.key) is None
 
 
 def test_a_prepared_group_stays_available_to_ranks_slower_than_the_planner(run):

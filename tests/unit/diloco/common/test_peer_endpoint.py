@@ -6,18 +6,19 @@ from typing import Any
 import pytest
 import torch
 
-from elastic_train.diloco.common.in_doubt import AttemptLog, AttemptReply, AttemptState
-from elastic_train.diloco.common.peer_endpoint import PeerEndpoint
-from elastic_train.diloco.common.peers import DonorOffer, Peers, PeerState
+from elastic_train.diloco.common.peer_endpoint import NO_STATE, PeerEndpoint
+from elastic_train.diloco.common.peers import DonorOffer, Peers
 from elastic_train.diloco.common.settings import EngineSettings, TransferSettings
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.updates.snapshot_publisher import INNER, OUTER
+from elastic_train.lighthouse.members import CommitId, ReplicaProgress
 from elastic_train.lighthouse.registry import RegistryServer
-from elastic_train.lighthouse.registry_client import RegistrationRefused, RegistryClient
+from elastic_train.lighthouse.registry_client import RegistrationRefused, RegistryClient, RegistryUnreachable
 from elastic_train.peer_ckpt.client import PeerClient
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from tests.support.replica_groups import Alone, on_each_rank, together
 from tests.support.sync_fakes import RecordedEvents
+from tests.support.waiting import wait_until
 
 HOST = "127.0.0.1"
 TOKEN = "0123456789abcdef"
@@ -30,7 +31,6 @@ class World:
 
     def __init__(self) -> None:
         self.registry = RegistryServer(HOST, 0, TOKEN)
-        self.attempt_log = AttemptLog()
         self.sync_events = RecordedEvents()
         self.peer_endpoints: list[PeerEndpoint] = []
         self._clients: list[RegistryClient] = []
@@ -43,16 +43,13 @@ class World:
             slot=SLOT,
             incarnation=incarnation,
             host=host,
-            registry=self.registry.url,
+            lighthouse="",
             token=TOKEN,
             config_digest=0,
             transfers=TransferSettings(timeout_s=TIMEOUT_S),
-            watchdog_s=TIMEOUT_S,
         )
         sync_events: Any = self.sync_events
-        peer_endpoint = PeerEndpoint(
-            settings, replica_group or Alone(), self.registry_client(), self.attempt_log, sync_events
-        )
+        peer_endpoint = PeerEndpoint(settings, replica_group or Alone(), self.registry_client(), sync_events)
         self.peer_endpoints.append(peer_endpoint)
         return peer_endpoint
 
@@ -79,47 +76,62 @@ def world() -> Iterator[World]:
     world.close()
 
 
-def test_a_replica_without_a_state_is_no_donor(world: World) -> None:
-    peer_endpoint = world.peer_endpoint()
-    peer_endpoint.register()
-    peers = world.peers()
-    assert peers.may_commit_elsewhere((), (), 0) is None
-    assert peers.find_newest(0) is None
-
-    peer_endpoint.set_state(0, -77)
-
-    assert peers.find_newest(0) == PeerState(slot=SLOT, incarnation=INCARNATION, outer_step=0, state_hash=-77)
+def register(peer_endpoint: PeerEndpoint) -> None:
+    peer_endpoint.register_within(TIMEOUT_S, lambda: None)
 
 
-def test_a_joiner_is_waited_for_while_it_loads_a_later_state(world: World) -> None:
-    peer_endpoint = world.peer_endpoint()
-    peer_endpoint.register()
-    peer_endpoint.loading = 4
-    peers = world.peers()
-
-    assert [peers.may_commit_elsewhere((), (), outer_step) for outer_step in (3, 4)] == [SLOT, None]
-    peer_endpoint.leave()
-    assert peers.may_commit_elsewhere((), (), 3) is None
+def progress_of(world: World, peer_endpoint: PeerEndpoint) -> ReplicaProgress | None:
+    """Return what a peer sees once the registry has all that this endpoint has sent."""
+    assert peer_endpoint._registry.refresh(TIMEOUT_S)
+    return world.peers().fetch_progress().get(SLOT)
 
 
 def test_peers_see_the_state_that_was_set_last(world: World) -> None:
     peer_endpoint = world.peer_endpoint()
-    peer_endpoint.register()
+    register(peer_endpoint)
 
-    peer_endpoint.set_state(3, 30)
-    peer_endpoint.set_state(4, 40)
+    peer_endpoint.set_state(CommitId(3, 7), 30)
+    peer_endpoint.set_state(CommitId(4, 8), 40)
 
-    assert world.peers().find_newest(0) == PeerState(slot=SLOT, incarnation=INCARNATION, outer_step=4, state_hash=40)
+    assert progress_of(world, peer_endpoint) == ReplicaProgress(INCARNATION, 4, False, False, quorum=8)
+    peer_endpoint.set_state(None, 0)
+    assert progress_of(world, peer_endpoint) == ReplicaProgress(INCARNATION, NO_STATE, False, False)
+
+
+def test_a_state_that_is_set_quietly_goes_out_with_the_next_report(world: World) -> None:
+    peer_endpoint = world.peer_endpoint()
+    register(peer_endpoint)
+
+    peer_endpoint.set_state(CommitId(3), 30, tells_registry=False)
+
+    assert progress_of(world, peer_endpoint) is None
+    peer_endpoint.set_progress(at_sync=True)
+    assert progress_of(world, peer_endpoint) == ReplicaProgress(INCARNATION, 3, True, False)
 
 
 def test_peers_find_a_replica_only_after_it_registers(world: World) -> None:
     peer_endpoint = world.peer_endpoint()
-    peer_endpoint.set_state(3, 30)
-    assert world.peers().find_newest(0) is None
+    peer_endpoint.set_state(CommitId(3), 30)
+    assert progress_of(world, peer_endpoint) is None
 
-    peer_endpoint.register()
+    register(peer_endpoint)
 
-    assert world.peers().find_newest(0) is not None
+    assert progress_of(world, peer_endpoint) is not None
+
+
+def test_a_member_tells_when_it_will_reach_its_sync(world: World) -> None:
+    peer_endpoint, peers = world.peer_endpoint(), world.peers()
+    register(peer_endpoint)
+    peer_endpoint.set_state(CommitId(3), 30)
+    peer_endpoint.expect_sync(4, 1000.0)
+    assert progress_of(world, peer_endpoint) is not None
+    assert peers.fetch_time_to_sync(3) == (0.0, 0.0)
+
+    peer_endpoint.set_progress(is_member=True)
+
+    wait_until(lambda: peers.progress[SLOT].is_member)
+    assert peers.fetch_time_to_sync(3) == (pytest.approx(4000.0, rel=0.1), 1000.0)
+    assert peers.fetch_time_to_sync(4) == (0.0, 0.0)
 
 
 @pytest.mark.parametrize("ranks", [1, 3])
@@ -127,7 +139,7 @@ def test_all_ranks_are_found_in_their_order(world: World, ranks: int) -> None:
     replica_groups = together(ranks)
     peer_endpoints = [world.peer_endpoint(replica_group) for replica_group in replica_groups]
 
-    on_each_rank(ranks, lambda rank: peer_endpoints[rank].register())
+    on_each_rank(ranks, lambda rank: register(peer_endpoints[rank]))
 
     entry = world.registry_client().fetch_peers()[SLOT]
     assert entry.incarnation == INCARNATION
@@ -141,7 +153,7 @@ def test_ranks_on_several_hosts_are_found_there(world: World) -> None:
         for replica_group, host in zip(together(2), (HOST, "127.0.0.20"), strict=True)
     ]
 
-    on_each_rank(2, lambda rank: peer_endpoints[rank].register())
+    on_each_rank(2, lambda rank: register(peer_endpoints[rank]))
 
     addresses = world.registry_client().fetch_peers()[SLOT].addresses
     assert [address.rpartition(":")[0] for address in addresses] == ["http://127.0.0.1", "http://127.0.0.20"]
@@ -150,7 +162,7 @@ def test_ranks_on_several_hosts_are_found_there(world: World) -> None:
 def test_each_rank_gives_its_own_part(world: World) -> None:
     replica_groups = together(2)
     peer_endpoints = [world.peer_endpoint(replica_group) for replica_group in replica_groups]
-    on_each_rank(2, lambda rank: peer_endpoints[rank].register())
+    on_each_rank(2, lambda rank: register(peer_endpoints[rank]))
     for rank, peer_endpoint in enumerate(peer_endpoints):
         peer_endpoint.server.publish(Snapshot({"outer_step": 4}, {OUTER: {"anchor": torch.full((2,), float(rank))}}))
     offer = DonorOffer(outer_step=4, state_hash=0, donors=((SLOT, INCARNATION),))
@@ -160,25 +172,9 @@ def test_each_rank_gives_its_own_part(world: World) -> None:
     assert [part.snapshot.sections[OUTER]["anchor"].tolist() for part in parts] == [[0.0, 0.0], [1.0, 1.0]]
 
 
-def test_an_answer_about_an_attempt_comes_with_the_status(world: World) -> None:
-    peer_endpoint = world.peer_endpoint()
-    peer_endpoint.register()
-    world.attempt_log.open("ab.7")
-    world.attempt_log.record_doubt("ab.7")
-
-    assert world.peers().ask(SLOT, INCARNATION, "ab.7", frozenset({3})) == AttemptReply(state=AttemptState.DOUBT)
-
-    # The querying peer was promised that nothing comes from the dead any more.
-    assert not world.attempt_log.accept("ab.7", 3, 1)
-    assert world.attempt_log.accept("ab.7", 4, -99)
-    assert world.peers().ask(SLOT, INCARNATION, "ab.7", frozenset()) == AttemptReply(
-        state=AttemptState.COMMITTED, candidate=-99
-    )
-
-
 def test_a_donor_logs_when_a_joiner_has_loaded_its_state(world: World) -> None:
     peer_endpoint = world.peer_endpoint()
-    peer_endpoint.register()
+    register(peer_endpoint)
     header = {"outer_step": 4, "whole_hash": -123}
     peer_endpoint.server.publish(Snapshot(header, {INNER: {"m": torch.zeros(2)}, OUTER: {"anchor": torch.zeros(2)}}))
     peers, offer = world.peers(), DonorOffer(outer_step=4, state_hash=0, donors=((SLOT, INCARNATION),))
@@ -195,7 +191,8 @@ def test_rank_0_says_which_state_the_replica_holds(world: World, rank: int) -> N
     peer_endpoint = world.peer_endpoint(together(2)[rank])
     peer_endpoint._registry.register(SLOT, INCARNATION, ["http://here:1", "http://here:2"])
 
-    peer_endpoint.report_snapshot({"outer_step": 4, "state_hash": -9})
+    peer_endpoint.report_snapshot({"commit": [4, 8], "state_hash": -9})
+    assert peer_endpoint._registry.refresh(TIMEOUT_S)
 
     assert world.peers().find_donors(0, [SLOT]) == (
         DonorOffer(outer_step=4, state_hash=-9, donors=((SLOT, INCARNATION),)) if rank == 0 else None
@@ -203,40 +200,44 @@ def test_rank_0_says_which_state_the_replica_holds(world: World, rank: int) -> N
 
 
 def test_a_member_that_was_replaced_cannot_register(world: World) -> None:
-    world.peer_endpoint(incarnation=INCARNATION + 1).register()
+    register(world.peer_endpoint(incarnation=INCARNATION + 1))
 
     with pytest.raises(RegistrationRefused):
-        world.peer_endpoint().register()
+        register(world.peer_endpoint())
 
 
-def test_a_registry_that_is_away_is_asked_again(world: World) -> None:
+def test_a_registry_that_is_away_is_asked_again_until_the_timeout(world: World) -> None:
     peer_endpoint = world.peer_endpoint()
     port = int(world.registry.url.rpartition(":")[2])
     world.registry.close()
-    assert not peer_endpoint.register()
-    world.registry = RegistryServer(HOST, port, TOKEN)
-    assert peer_endpoint.register()
+    with pytest.raises(RegistryUnreachable, match=r"within diloco\.quorum_timeout_s"):
+        peer_endpoint.register_within(0.0, lambda: None)
+
+    def restart_once() -> None:
+        if world.registry is closed:
+            world.registry = RegistryServer(HOST, port, TOKEN)
+
+    closed = world.registry
+    peer_endpoint.register_within(TIMEOUT_S, restart_once)
     assert SLOT in world.registry_client().fetch_peers()
 
 
-def test_a_replica_that_left_is_a_donor_but_not_a_live_peer(world: World) -> None:
+def test_a_replica_that_left_is_still_a_donor(world: World) -> None:
     peer_endpoint = world.peer_endpoint()
-    peer_endpoint.register()
-    peer_endpoint.set_state(3, 30)
-    peers = world.peers()
-    assert peers.may_commit_elsewhere((), (), 3) == SLOT
+    register(peer_endpoint)
+    peer_endpoint.report_snapshot({"commit": [3, 8], "state_hash": 30})
 
-    peer_endpoint.leave()
+    peer_endpoint.set_progress(left=True)
 
-    assert peers.may_commit_elsewhere((), (), 3) is None
-    assert peers.find_newest(0) == PeerState(slot=SLOT, incarnation=INCARNATION, outer_step=3, state_hash=30)
+    assert progress_of(world, peer_endpoint) == ReplicaProgress(INCARNATION, NO_STATE, False, left=True)
+    assert world.peers().find_donors(0) == DonorOffer(outer_step=3, state_hash=30, donors=((SLOT, INCARNATION),))
 
 
 def test_a_replica_that_was_closed_does_not_answer(world: World) -> None:
-    peer_endpoint = world.peer_endpoint()
-    peer_endpoint.register()
-    peer_endpoint.set_state(3, 30)
+    peer_endpoint, peers = world.peer_endpoint(), world.peers()
+    register(peer_endpoint)
+    wait_until(lambda: peers.reaches(SLOT, TIMEOUT_S))
 
     peer_endpoint.close()
 
-    assert world.peers().find_newest(0) is None
+    assert not peers.reaches(SLOT, TIMEOUT_S)

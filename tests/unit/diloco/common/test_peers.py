@@ -1,18 +1,14 @@
 """What a rank learns from its peers, over real connections to their servers and to the registry."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import pytest
 import torch
-from hypothesis import given
-from hypothesis import strategies as st
 
-from elastic_train.diloco.common.in_doubt import AttemptLog, AttemptReply, AttemptState
-from elastic_train.diloco.common.peer_endpoint import NO_STATE, status_of
-from elastic_train.diloco.common.peers import NO_OFFER, DonorOffer, Peers, PeerState
+from elastic_train.diloco.common.peers import NO_OFFER, DonorOffer, Peers
 from elastic_train.diloco.common.settings import TransferSettings
-from elastic_train.lighthouse.members import Member, ReplicaProgress
+from elastic_train.lighthouse.members import CommitId, Member, ReplicaProgress, StateReport
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.peer_ckpt.client import Fetched, PeerClient, TransferFailed
@@ -34,32 +30,13 @@ def snapshot(outer_step: int, value: float = 0.0) -> Snapshot:
 class Replica:
     """A peer of one rank, as its server shows it."""
 
-    def __init__(self, slot: int, incarnation: int, outer_step: int) -> None:
-        self.slot, self.incarnation, self.outer_step = slot, incarnation, outer_step
-        self.attempt_log = AttemptLog()
-        self.left = False
-        self.asked = 0
-        self.nonsense: dict[str, Any] = {}
-        self.state_hash = -(100 + slot)
+    def __init__(self, slot: int, incarnation: int) -> None:
+        self.slot, self.incarnation = slot, incarnation
         self.served: list[tuple[int, str]] = []
-        self.server = PeerServer(HOST, TOKEN, self.status, self.on_served)
+        self.server = PeerServer(HOST, TOKEN, lambda *_: {}, self.on_served)
 
     def on_served(self, header: Mapping[str, Any], joiner: str) -> None:
         self.served.append((header["outer_step"], joiner))
-
-    def status(self, attempt: str, dead: frozenset[int]) -> Mapping[str, Any]:
-        self.asked += 1
-        reply = self.attempt_log.answer(attempt, dead)
-        status = status_of(
-            slot=self.slot,
-            incarnation=self.incarnation,
-            outer_step=self.outer_step,
-            state_hash=self.state_hash,
-            left=self.left,
-            at_sync=False,
-            reply=reply,
-        )
-        return {**status, **self.nonsense}
 
 
 class World:
@@ -71,11 +48,26 @@ class World:
         self.replicas: list[Replica] = []
         self._clients = [self.registry_client]
 
-    def add(self, slot: int, outer_step: int = 0, *, incarnation: int = 0) -> Replica:
-        replica = Replica(slot, incarnation, outer_step)
+    def add(
+        self, slot: int, outer_step: int = 0, *, incarnation: int = 0, state_hash: int = -100, load: int = 0
+    ) -> Replica:
+        """Add a replica that offers a state."""
+        replica = Replica(slot, incarnation)
         self.replicas.append(replica)
         self.registry_client.register(slot, incarnation, [replica.server.address])
+        self.registry_client.report_state(StateReport(slot, incarnation, CommitId(outer_step), state_hash, HOST, load))
+        assert self.registry_client.refresh(TIMEOUT_S)
         return replica
+
+    def seen_with(self, progress: Mapping[int, ReplicaProgress]) -> Peers:
+        """Add replicas that have reported this, and return the peers of one that knows it."""
+        for slot, report in progress.items():
+            self.add(slot, incarnation=report.incarnation)
+            self.registry_client.report_progress(slot, report)
+        assert self.registry_client.refresh(TIMEOUT_S)
+        peers = self.peers()
+        wait_until(lambda: peers.fetch_progress().keys() == progress.keys() - {ME})
+        return peers
 
     def peers(self, slot: int = ME, *, rank: int = 0, transfers: TransferSettings = TRANSFERS) -> Peers:
         registry_client = RegistryClient(self.registry.url, TOKEN)
@@ -97,211 +89,58 @@ def world() -> Iterator[World]:
     world.close()
 
 
-def newest(peers: Peers, at_least: int = 0, among: Sequence[int] | None = None) -> tuple[int, int] | None:
-    newest_peer = peers.find_newest(at_least, among)
-    return (newest_peer.slot, newest_peer.outer_step) if newest_peer is not None else None
+def at(outer_step: int, *, at_sync: bool = False, is_member: bool = True, incarnation: int = 0) -> ReplicaProgress:
+    return ReplicaProgress(incarnation, outer_step, at_sync=at_sync, left=False, is_member=is_member)
 
 
-@given(
-    st.builds(
-        PeerState,
-        **dict.fromkeys(["slot", "incarnation", "outer_step"], st.integers(0, 9)),
-        state_hash=st.integers(-(2**63), 2**63 - 1),
-    )
+def test_only_a_living_peer_among_the_given_slots_has_reached_an_outer_step(world: World) -> None:
+    peers = world.seen_with({0: at(4), 1: at(6), ME: at(9)})
+
+    assert [peers.has_reached(outer_step) for outer_step in (6, 7)] == [True, False]
+    assert [peers.has_reached(5, among) for among in ([0, 1], [0, ME], [])] == [True, False, False]
+    world.registry_client.report_ended(1, 0)
+    wait_until(lambda: not peers.has_reached(5))
+
+
+def test_a_peer_outside_the_members_that_asks_for_a_quorum_is_noticed(world: World) -> None:
+    peers = world.seen_with({0: at(4, at_sync=True, incarnation=1), 1: at(4), ME: at(4, at_sync=True)})
+
+    assert not peers.awaits_quorum_outside([Member(0, 1)])
+    assert peers.awaits_quorum_outside([Member(0, 0)])
+
+
+@pytest.mark.parametrize(
+    ("progress", "reason"),
+    [
+        ({0: at(4, at_sync=True), 1: at(4), 3: at(4, is_member=False)}, "replica 1 has not reached the sync"),
+        ({3: at(4), 1: at(4)}, "replicas 1, 3 have not reached the sync"),
+        ({1: at(5)}, "they have synced without it"),
+        ({1: at(4, at_sync=True)}, "a replica or the sync coordinator is silent, or fewer than"),
+    ],
 )
-def test_a_peer_state_survives_a_round_trip(state: PeerState) -> None:
-    assert PeerState.from_ints(state.to_ints()) == state
+def test_only_a_member_that_still_trains_is_blamed_for_a_wait(
+    world: World, progress: dict[int, ReplicaProgress], reason: str
+) -> None:
+    assert world.seen_with(progress).explain_wait(4).startswith(reason)
 
 
-def test_a_state_is_confirmed_by_a_donor_that_has_it_now(world: World) -> None:
-    donors = [world.add(slot, 4, incarnation=2) for slot in (0, 3)]
-    for donor in donors:
-        donor.state_hash = 7
+def test_each_rank_probes_the_same_rank(world: World) -> None:
+    world.replicas += [Replica(0, 0), Replica(0, 0)]
+    world.registry_client.register(0, 0, [part.server.address for part in world.replicas])
+    world.replicas[0].server.close()
+    ranks = [world.peers(rank=rank) for rank in range(2)]
+    wait_until(lambda: all(peers.host_of(0) == HOST for peers in ranks))
+
+    assert [peers.reaches(0, TIMEOUT_S) for peers in ranks] == [False, True]
+
+
+def test_a_vacant_slot_counts_as_reached_only_once_it_is_retired(world: World) -> None:
     peers = world.peers()
-    offer = DonorOffer(outer_step=4, state_hash=7, donors=((0, 2), (3, 2)))
-    assert peers.find_confirming_donor(offer) == (0, 2)
+    assert (peers.reaches(0, TIMEOUT_S), peers.host_of(0)) == (False, "")
 
-    # The registry's word is older than what the first one says.
-    donors[0].outer_step = 5
-    assert peers.find_confirming_donor(offer) == (3, 2)
-    donors[1].state_hash = 8
-    assert peers.find_confirming_donor(offer) is None
-    # Others have it, but they are not the offered donors.
-    world.add(4, 4, incarnation=1).state_hash = 7
-    assert peers.find_confirming_donor(offer) is None
-    assert peers.find_confirming_donor(DonorOffer(outer_step=4, state_hash=7, donors=((4, 0), (9, 0)))) is None
-    assert peers.find_confirming_donor(DonorOffer(outer_step=4, state_hash=7, donors=((4, 1),))) == (4, 1)
+    world.registry_client.report_retired(0)
 
-
-def test_a_donor_that_is_gone_confirms_nothing(world: World) -> None:
-    donor = world.add(0, 4)
-    peers = world.peers()
-    offer = DonorOffer(outer_step=4, state_hash=donor.state_hash, donors=((0, 0),))
-    assert peers.find_confirming_donor(offer) == (0, 0)
-    donor.server.close()
-    assert peers.find_confirming_donor(offer) is None
-
-
-def test_find_newest_returns_the_state_of_the_peer_with_the_highest_outer_step(world: World) -> None:
-    world.add(0, 4)
-    world.add(3, 6, incarnation=2)
-    world.add(4, 5)
-
-    assert world.peers().find_newest(0) == PeerState(slot=3, incarnation=2, outer_step=6, state_hash=-103)
-
-
-def test_a_replica_is_not_its_own_peer(world: World) -> None:
-    world.add(ME, 9)
-    assert newest(world.peers()) is None
-    world.add(0, 1)
-    assert newest(world.peers()) == (0, 1)
-
-
-def test_a_search_skips_peers_below_the_wanted_outer_step(world: World) -> None:
-    world.add(0, 4)
-
-    assert newest(world.peers(), at_least=4) == (0, 4)
-    assert newest(world.peers(), at_least=5) is None
-
-
-def test_a_search_skips_peers_without_a_state(world: World) -> None:
-    world.add(0, -1)
-
-    assert newest(world.peers()) is None
-
-
-def test_a_search_considers_only_the_given_slots(world: World) -> None:
-    world.add(0, 4)
-    world.add(1, 6)
-    world.add(3, 5)
-
-    assert newest(world.peers(), among=[0, 3]) == (3, 5)
-    assert newest(world.peers(), among=[ME, 7]) is None
-    assert newest(world.peers(), among=[]) is None
-
-
-@pytest.mark.parametrize(("asker", "asked"), [(0, 1), (1, 3), (2, 3), (3, 4), (4, 1), (9, 1)])
-def test_searches_of_different_slots_spread_over_equal_peers(world: World, asker: int, asked: int) -> None:
-    world.add(0, 4)
-    for slot in (4, 1, 3):
-        world.add(slot, 5)
-
-    assert newest(world.peers(asker)) == (asked, 5)
-
-
-def test_a_peer_that_does_not_answer_is_passed_over(world: World) -> None:
-    world.add(0, 9).server.close()
-    world.add(1, 4)
-
-    assert newest(world.peers()) == (1, 4)
-
-
-def crowd(world: World, *, training: int) -> list[Replica]:
-    """Twelve peers at outer step 4, all but one at the sync, as the registry knows."""
-    replicas = [world.add(slot, 4) for slot in range(3, 15)]
-    for replica in replicas:
-        world.registry_client.report_progress(replica.slot, ReplicaProgress(0, 4, replica.slot != training, False))
-    assert world.registry_client.refresh(TIMEOUT_S)
-    return replicas
-
-
-def test_a_search_asks_one_peer_of_many(world: World) -> None:
-    replicas, peers = crowd(world, training=9), world.peers()
-    members = [(replica.slot, 0) for replica in replicas]
-    assert peers.still_training(members, confirm=False) == [9]
-    assert sum(replica.asked for replica in replicas) == 0
-    assert peers.still_training(members) == [9]
-    assert peers.find_newest(5) is None
-    replicas[0].outer_step = 5
-    world.registry_client.report_progress(3, ReplicaProgress(0, 5, False, False))
-    assert world.registry_client.refresh(TIMEOUT_S)
-    assert newest(peers, 5) == (3, 5)
-    assert sum(replica.asked for replica in replicas) == 3
-
-
-@pytest.mark.parametrize("away", [True, False])
-def test_a_peer_that_is_further_than_the_registry_knows_is_found_in_the_end(world: World, away: bool) -> None:
-    replicas, peers = crowd(world, training=9), world.peers()
-    peers.fetch_registered()
-    if away:
-        world.registry.close()
-    assert peers.find_newest(5) is None
-    assert sum(replica.asked for replica in replicas) <= 4
-    replicas[7].outer_step = 5
-    wait_until(lambda: newest(peers, 5) == (10, 5))
-
-
-def test_a_member_that_does_not_answer_is_not_waited_for_whatever_it_reported(world: World) -> None:
-    crowd(world, training=3)[0].server.close()
-    assert world.peers().still_training([(3, 0)]) == []
-
-
-@pytest.mark.parametrize("silence", ["no answer", "another incarnation", "malformed", "not registered"])
-def test_a_silent_member_may_commit_elsewhere_until_it_is_known_dead(world: World, silence: str) -> None:
-    peers, members = world.peers(), [Member(0, 1), Member(ME, 0)]
-    if silence != "not registered":
-        replica = world.add(0, NO_STATE, incarnation=1)
-        assert peers.may_commit_elsewhere({ME}, members, 4) is None
-        if silence == "no answer":
-            replica.server.close()
-        replica.nonsense = {"incarnation": 2} if silence == "another incarnation" else {"loading": None}
-
-    assert peers.may_commit_elsewhere({ME}, members, 4) == 0
-    assert peers.may_commit_elsewhere({ME}, members, 4, only_members=True) == 0
-    assert peers.may_commit_elsewhere({0, ME}, members, 4) is None
-    world.registry_client.report_ended(0, 1)
-    wait_until(lambda: peers.may_commit_elsewhere({ME}, members, 4) is None)
-
-
-@pytest.mark.parametrize("outer_step", [3, 4, 5])
-def test_any_living_holder_may_commit_elsewhere_unless_only_members_count(world: World, outer_step: int) -> None:
-    world.add(0, outer_step)
-    peers, members = world.peers(), [Member(ME, 0)]
-
-    assert peers.may_commit_elsewhere({ME}, members, 4) == 0
-    assert peers.may_commit_elsewhere({ME}, members, 4, only_members=True) is None
-
-
-def test_a_peer_that_left_counts_as_live_only_for_replicas_without_its_last_commit(world: World) -> None:
-    replica = world.add(0, 4)
-    replica.left = True
-
-    assert [world.peers().may_commit_elsewhere({ME}, (), outer_step) for outer_step in (3, 4)] == [0, None]
-    assert newest(world.peers()) == (0, 4)
-
-
-def test_a_peer_answers_about_an_attempt_and_receives_the_dead_slots(world: World) -> None:
-    replica = world.add(0, 4, incarnation=1)
-    replica.attempt_log.open("7f.5")
-    replica.attempt_log.record_doubt("7f.5")
-    peers = world.peers()
-
-    assert peers.ask(0, 1, "7f.5", frozenset({3, 12})) == AttemptReply(state=AttemptState.DOUBT)
-    assert not replica.attempt_log.accept("7f.5", 12, 1)
-    assert replica.attempt_log.accept("7f.5", 4, -99)
-    assert peers.ask(0, 1, "7f.5", frozenset()) == AttemptReply(state=AttemptState.COMMITTED, candidate=-99)
-    assert peers.ask(0, 1, "other", frozenset()) == AttemptReply(state=AttemptState.UNKNOWN)
-
-
-def test_another_incarnations_answer_is_none(world: World) -> None:
-    world.add(0, 4, incarnation=1)
-    replaced = world.add(0, 4, incarnation=2)
-    replaced.attempt_log.open("7f.5")
-    replaced.attempt_log.record_novote("7f.5")
-    peers = world.peers()
-
-    assert peers.ask(0, 1, "7f.5", frozenset()) is None
-    assert peers.ask(0, 2, "7f.5", frozenset()) == AttemptReply(state=AttemptState.NOVOTE)
-    assert peers.ask(1, 0, "7f.5", frozenset()) is None
-    replaced.server.close()
-    assert peers.ask(0, 2, "7f.5", frozenset()) is None
-
-
-@pytest.mark.parametrize("nonsense", [{"word": "perhaps"}, {"word": None}, {"candidate": "1"}, {"candidate": 2**63}])
-def test_a_malformed_reply_counts_as_no_reply(world: World, nonsense: dict[str, Any]) -> None:
-    world.add(0, 4).nonsense = nonsense
-
-    assert world.peers().ask(0, 0, "7f.5", frozenset()) is None
+    wait_until(lambda: peers.reaches(0, TIMEOUT_S))
 
 
 def test_a_suspect_is_known_before_its_end_and_after_a_later_one(world: World) -> None:
@@ -339,10 +178,7 @@ def test_an_offer_survives_a_round_trip() -> None:
 
 def test_the_registry_chooses_the_donors_of_the_newest_state(world: World) -> None:
     for slot, outer_step in ((0, 6), (1, 7), (3, 7), (4, 7)):
-        world.add(slot, outer_step)
-        world.registry_client.report_state(
-            slot, 0, outer_step=outer_step, state_hash=outer_step, host=HOST, load=int(slot == 3)
-        )
+        world.add(slot, outer_step, state_hash=outer_step, load=int(slot == 3))
 
     offer = world.peers().find_donors(0)
 
@@ -352,27 +188,17 @@ def test_the_registry_chooses_the_donors_of_the_newest_state(world: World) -> No
     assert world.peers().find_donors(8) is None
 
 
-@pytest.mark.parametrize("away", [True, False])
-def test_donors_are_found_among_the_peers_if_the_registry_offers_none(world: World, away: bool) -> None:
-    for slot, outer_step in ((0, 6), (1, 7), (3, 7)):
-        world.add(slot, outer_step).state_hash = outer_step
-    world.replicas[2].state_hash = 8
+def test_there_are_no_donors_while_the_registry_is_away(world: World) -> None:
+    world.add(0, 6)
     peers = world.peers()
-    peers.find_newest(0)
-    if away:
-        world.registry.close()
-
-    # One state from those that have it: another hash is another state.
-    assert peers.find_donors(0) == DonorOffer(outer_step=7, state_hash=8, donors=((3, 0),))
-    assert peers.find_donors(0, [0, 1]) == DonorOffer(outer_step=7, state_hash=7, donors=((1, 0),))
+    assert peers.find_donors(0) is not None
+    world.registry.close()
+    assert peers.find_donors(0) is None
 
 
-@pytest.mark.parametrize("is_announced", [True, False])
-def test_after_a_failure_donors_are_offered_one_at_a_time(world: World, is_announced: bool) -> None:
+def test_after_a_failure_donors_are_offered_one_at_a_time(world: World) -> None:
     for slot in (0, 1, 3):
-        world.add(slot, 7).state_hash = 7
-        if is_announced:
-            world.registry_client.report_state(slot, 0, outer_step=7, state_hash=7, host=HOST)
+        world.add(slot, 7, state_hash=7)
     peers = world.peers()
 
     assert peers.find_donors(0, None, {(3, 0)}) == DonorOffer(outer_step=7, state_hash=7, donors=((0, 0),))
@@ -393,7 +219,7 @@ def fetch(peers: Peers, offer: DonorOffer) -> Fetched:
 
 
 def test_each_rank_takes_the_part_of_the_same_rank(world: World) -> None:
-    parts = [Replica(0, 1, 5) for _ in range(2)]
+    parts = [Replica(0, 1) for _ in range(2)]
     world.replicas += parts
     for value, part in enumerate(parts):
         part.server.publish(snapshot(5, value))
@@ -429,8 +255,7 @@ def test_a_transfer_reports_its_progress_by_slot(world: World) -> None:
 
 
 def test_a_member_that_is_lost_is_replaced_by_another_with_the_same_state(world: World) -> None:
-    gone, other, newer = world.add(0, 5), world.add(1, 5), world.add(3, 5)
-    other.state_hash = newer.state_hash = gone.state_hash = -100
+    gone, other, _ = world.add(0, 5), world.add(1, 5), world.add(3, 6)
     other.server.publish(snapshot(5, 7.0))
     gone.server.close()
 
@@ -441,8 +266,7 @@ def test_a_member_that_is_lost_is_replaced_by_another_with_the_same_state(world:
 
 
 def test_a_lost_donor_is_not_replaced_by_a_peer_with_another_state(world: World) -> None:
-    gone, other = world.add(0, 5), world.add(1, 5)
-    other.state_hash = -101
+    gone, other = world.add(0, 5), world.add(1, 5, state_hash=-101)
     other.server.publish(snapshot(5, 7.0))
     gone.server.close()
 

@@ -1,498 +1,315 @@
-from collections.abc import Iterator
-from concurrent.futures import Future
+"""Requests to torchft's real Lighthouse, with real stores and groups. A timeout of an hour ends no wait here."""
+
+from contextlib import closing
 from datetime import timedelta
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
-import torch.distributed as dist
-from hypothesis import given
-from hypothesis import strategies as st
+import torch
+from torchft.coordination import LighthouseClient, LighthouseServer
 
-from elastic_train.diloco.common.quorum import Quorum, QuorumFailed, QuorumNumbering, QuorumRequest, UniqueQuorumClient
-from elastic_train.diloco.engine import COLD_START_STEP
+from elastic_train.diloco.common import quorum as quorum_module
+from elastic_train.diloco.common.quorum import LighthouseSettings, QuorumFailed, QuorumRequest
+from elastic_train.exchange.communicator import Collective, ExchangeError, GlooCommunicator, Operation
+from elastic_train.exchange.prepared_groups import PreparedState
 from elastic_train.exchange.reconfigurable_group import Group
-from elastic_train.replica.engines.manager import ManagerAddress, make_manager, slot_of
-from tests.support.torchft_replicas import HOST, OUTER, lighthouse
+from elastic_train.exchange.store import connect_store, open_store
+from elastic_train.futures import in_daemon_thread
+from elastic_train.lighthouse.gate import Gate
+from elastic_train.lighthouse.members import Member, ReplicaIds, replica_name
+from elastic_train.orchestrator.addresses import ReservedPort
+from tests.support.identities import TOKEN
+from tests.support.waiting import wait_until
 
-PAIR = ("replica_0:a", "replica_1:b")
-REPLACED = ("replica_0:a", "replica_1:c")
-ALONE = ("replica_0:a",)
+HOST, WAIT_S, NEVER_S = "127.0.0.1", 30.0, 3600.0
+WAIT = timedelta(seconds=WAIT_S)
+IDS = ReplicaIds(TOKEN)
 
 
-class Lighthouse:
-    """A ManagerClient that gives the answer it was told to, and keeps what it was asked."""
-
-    def __init__(self) -> None:
-        self.asked: list[dict[str, Any]] = []
-        self.answer: Any = None
-        self.other = "passed through"
-
-    def will_say(self, number: int, members: tuple[str, ...], max_step: int = 0, rank: int = 0) -> None:
-        self.answer = SimpleNamespace(
-            quorum_id=number, replica_ids=list(members), max_step=max_step, replica_rank=rank, heal=False
+class Rank:
+    def __init__(self, run, member, store, replica_group, timeout_s, sends_heartbeats):
+        self.member, self.store = member, store
+        self.group = Group(connect_s=WAIT_S, timeout_s=NEVER_S)
+        settings = LighthouseSettings(
+            address=run.address,
+            member=member,
+            token=TOKEN,
+            connect_timeout_s=timeout_s,
+            sends_heartbeats=sends_heartbeats,
+        )
+        self.request = QuorumRequest(
+            settings, replica_group=replica_group, store=store, group=self.group, is_dead=lambda *peer: peer in run.dead
         )
 
-    def _quorum(self, **request: Any) -> Any:
-        self.asked.append(request)
-        self.answer.max_step = max(self.answer.max_step, request["step"])
-        return self.answer
+    def take(self):
+        assert self.request.wait(WAIT_S)
+        return self.request.take()
+
+    def gather(self, world):
+        """Start an exchange of the slots, and return a function that waits for them."""
+        rows = torch.zeros(world, 1)
+        pending = self.group.start(Operation(Collective.ALL_GATHER, torch.tensor([float(self.member.slot)]), rows))
+        return lambda: (pending.wait(), rows.flatten().tolist())[1]
+
+    def close(self):
+        self.request.close()
+        self.group.abort()
 
 
-def keys_of(number: int, members: tuple[str, ...], *asked: tuple[UniqueQuorumClient, int]) -> list[int]:
-    """The keys of the members of one quorum, each of which asks at its step and hears the greatest of all."""
-    greatest = max(client._stamp << 24 | step for client, step in asked)
-    keys = []
-    for client, step in asked:
-        client._client.will_say(number, members, greatest)
-        answer = client._quorum(group_rank=0, step=step, commit_failures=0)
-        assert client.quorum is not None
-        assert answer.quorum_id == client.quorum.key
-        assert answer.max_step < 2**24
-        keys.append(client.quorum.key)
-    return keys
+class Run:
+    """A Lighthouse that forms a quorum as soon as two replicas ask. Its gate ends all connections in a restart."""
+
+    def __init__(self, keep):
+        self._keep = keep
+        self._port = keep(ReservedPort(HOST, 0)).number
+        self.address = f"http://{HOST}:{self._port}"
+        self.dead, self.set_ups = set(), []
+        self.open()
+
+    def open(self):
+        self._server = LighthouseServer(
+            bind=f"{HOST}:0", min_replicas=2, join_timeout_ms=1, quorum_tick_ms=5, heartbeat_timeout_ms=3_600_000
+        )
+        inner = int(self._server.address().rpartition(":")[2])
+        self._gate = Gate(
+            HOST, self._port, lighthouse_port=inner, tls=None, token="", on_stranger=print, kill=lambda name: False
+        )
+
+    def close(self):
+        self._gate.close()
+        self._server.shutdown()
+
+    def start(self, slot, incarnation=0, *, ranks=1, timeout_s=NEVER_S, sends_heartbeats=False):
+        """Return the ranks of a new replica."""
+        host, started = open_store(HOST), []
+        for rank in range(ranks):
+            store = connect_store(f"{HOST}:{host.port}", WAIT_S) if rank else host
+            group = SimpleNamespace(rank=rank, ranks=ranks)
+            started.append(self._keep(Rank(self, Member(slot, incarnation), store, group, timeout_s, sends_heartbeats)))
+            assert started[-1].request.open()
+        return started
+
+    def ask_and_vanish(self, replica_id, store_port):
+        """Enter the next quorum under this id, without coming to its set-up."""
+        client = LighthouseClient(self.address, connect_timeout=WAIT)
+        in_daemon_thread(lambda: client.quorum(replica_id, WAIT, store_address=f"{HOST}:{store_port}"))
 
 
-def key_of(client: UniqueQuorumClient, number: int, members: tuple[str, ...], step: int = 1) -> int:
-    return keys_of(number, members, (client, step))[0]
+@pytest.fixture
+def run(keep, monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    monkeypatch.setattr(quorum_module, "_RETRY_S", 0.01)
+    run, connect = keep(Run(keep)), GlooCommunicator.connect
+
+    def record(communicator, setup):
+        run.set_ups.append(setup.address)
+        connect(communicator, setup)
+
+    monkeypatch.setattr(GlooCommunicator, "connect", record)
+    return run
 
 
-def member(*, is_new: bool = False) -> UniqueQuorumClient:
-    """One of a run; a new incarnation asks for a new group."""
-    client = UniqueQuorumClient(Lighthouse())
-    client.stamp(is_new)
-    return client
+def meet(ranks, *, offering=()):
+    """Return the quorum of these ranks, once each has exchanged data in its group."""
+    for rank in ranks:
+        if rank in offering:
+            rank.request.keep_group()
+        rank.request.send(0)
+    quorums = [rank.take() for rank in ranks]
+    ((_, _, members),) = {(quorum.key, quorum.number, quorum.members) for quorum in quorums}
+    assert [members[quorum.rank] for quorum in quorums] == [rank.member for rank in ranks]
+    for gathered in [rank.gather(len(members)) for rank in ranks]:
+        assert gathered() == [member.slot for member in members]
+    return quorums[0]
 
 
-def test_the_client_keeps_the_quorum_and_forwards_other_attributes() -> None:
-    asked = Lighthouse()
-    client = UniqueQuorumClient(asked)
-    asked.will_say(4, PAIR, 9, 1)
+def test_a_request_is_pending_until_its_quorum_is_taken(run):
+    first, second = pair = run.start(2, 3) + run.start(10)
+    request = first.request
+    assert (request.pending, request.is_answered, request.wait(0)) == (False, False, True)
 
-    answer = client._quorum(group_rank=0, step=3, commit_failures=0)
+    request.send(3)
+    request.send(4)
+    assert (request.pending, request.is_answered, request.wait(0), request.quorum) == (True, False, False, None)
+    second.request.send(3)
+    assert (request.wait(WAIT_S), request.pending, request.is_answered) == (True, True, True)
+    quorums = [rank.take() for rank in pair]
 
-    assert client.quorum == Quorum(key=answer.quorum_id, number=4, replica_ids=PAIR, rank=1)
-    assert (answer.max_step, answer.replica_rank) == (9, 1)
-    assert asked.asked == [{"group_rank": 0, "step": 3, "commit_failures": 0}]
-    assert client.other == "passed through"
-
-
-def test_a_stamp_is_above_the_step_and_makes_the_lighthouse_count_up() -> None:
-    asked = Lighthouse()
-    client = UniqueQuorumClient(asked, draw=lambda: 5)
-    asked.will_say(4, PAIR)
-    client.stamp(True)
-
-    answer = client._quorum(group_rank=0, step=3, commit_failures=99)
-
-    assert asked.asked == [{"group_rank": 0, "step": 5 << 24 | 3, "commit_failures": 1}]
-    assert answer.max_step == 3
+    assert (request.pending, request.is_answered, request.wait(0), request.quorum) == (False, False, True, quorums[0])
+    assert (quorums[0].members, quorums[0].rank) == ((Member(10, 0), Member(2, 3)), 1)
+    # A key travels in a signed 64-bit integer, where 0 stands for no quorum.
+    assert 0 < quorums[0].key < 2**63
 
 
-def test_stamps_fit_beside_the_step() -> None:
-    client = member()
-    for _ in range(1000):
-        client.stamp(True)
-        assert 0 < client._stamp << 24 < 2**62
+def test_a_group_is_kept_only_if_all_its_members_offer_it(run):
+    pair, keys, set_ups = run.start(0) + run.start(1), set(), []
+    for offering in (pair, pair, pair, pair[:1], pair, pair[1:], []):
+        run.set_ups.clear()
+        keys.add(meet(pair, offering=offering).key)
+        set_ups.append(len(run.set_ups))
+    assert set_ups == [2, 0, 0, 2, 0, 2, 2]
+    assert len(keys) == 7
 
 
-def test_the_same_quorum_keeps_its_key_while_steps_are_committed() -> None:
-    client = member()
+def test_members_that_offer_different_groups_set_up_a_new_one(run):
+    first, second, third = run.start(0) + run.start(1) + run.start(2)
+    meet([first, second])
+    meet([first, third], offering=[first])
+    meet([first, second], offering=[first, second])
+    assert len(run.set_ups) == 6
 
-    assert len({key_of(client, 4, PAIR, step) for step in (1, 2, 3)}) == 1
+
+def test_a_new_incarnation_has_a_group_with_the_survivor_at_once(run):
+    survivor, lost = run.start(0) + run.start(1)
+    before = meet([survivor, lost])
+    after = meet([survivor, *run.start(1, 1)], offering=[survivor])
+    assert (after.members, after.number) == ((Member(0, 0), Member(1, 1)), before.number + 1)
 
 
-def test_old_and_new_members_of_a_quorum_derive_the_same_key() -> None:
-    old, new = member(), member(is_new=True)
-    key_of(old, 3, ALONE, 7)
+def test_a_request_and_a_kept_group_outlive_the_lighthouse_and_keys_stay_unique(run):
+    first, second = pair = run.start(0) + run.start(1)
+    before = meet(pair)
+    first.request.keep_group()
+    first.request.send(1)
 
-    old_key, new_key = keys_of(4, PAIR, (old, 8), (new, 8))
+    run.close()
+    run.open()
 
-    assert old_key == new_key
+    after = meet(pair, offering=[second])
+    assert (after.number, len(run.set_ups)) == (before.number, 2)
+    assert after.key != before.key
+
+
+def test_a_replica_is_no_member_while_the_lighthouse_does_not_answer(run):
+    (rank,) = run.start(0)
+    run.close()
+    assert not rank.request.open()
+    run.open()
+    wait_until(rank.request.open)
+
+
+@pytest.mark.parametrize("sends_heartbeats", [False, True])
+def test_only_rank_0_sends_heartbeats_and_only_if_the_registry_sends_none(run, monkeypatch, sends_heartbeats):
+    senders = []
+
+    def heartbeats(client, replica_ids, period_s):
+        senders.append(replica_ids())
+        return SimpleNamespace(close=senders.clear)
+
+    monkeypatch.setattr(quorum_module, "Heartbeats", heartbeats)
+    first, _ = run.start(3, 1, ranks=2, sends_heartbeats=sends_heartbeats)
+    assert senders == [[IDS.of(Member(3, 1))]] * sends_heartbeats
+    first.request.close()
+    assert senders == []
+
+
+def test_each_rank_has_a_group_with_the_same_rank_and_the_stores_do_not_grow(run):
+    ranks, sizes = run.start(0, ranks=3) + run.start(1, ranks=3), []
+    stores = [ranks[0].store, ranks[3].store]
+    stores[0].set("another", "kept")
+    for _ in range(5):
+        meet(ranks)
+        sizes.append([store.num_keys() for store in stores])
+    assert len(set(run.set_ups)) == 5 * 3
+    assert sizes[0] < sizes[-1] == sizes[1]
+    assert stores[0].get("another") == b"kept"
 
 
 @pytest.mark.parametrize(
-    "later",
-    [(5, PAIR), (4, REPLACED), (4, ALONE), (4, PAIR[::-1])],
-    ids=["number", "id", "members", "order"],
+    "stranger", [ReplicaIds("another").of(Member(1, 0)), "\x1b[2J" + "x" * 1000], ids=["another run", "any text"]
 )
-def test_another_quorum_has_another_key(later: tuple[Any, ...]) -> None:
-    client = member()
-
-    assert key_of(client, 4, PAIR) != key_of(client, *later)
-
-
-def test_numbers_that_come_again_after_a_restart_give_new_keys() -> None:
-    client = member()
-    before = [key_of(client, number, members, 5) for number, members in ((1, PAIR), (2, ALONE))]
-
-    after = [key_of(client, number, members, 9) for number, members in ((1, PAIR), (2, ALONE))]
-
-    assert len({*before, *after}) == 4
-
-
-def test_a_broken_group_gets_another_key_even_under_the_number_it_had() -> None:
-    first, other = member(), member()
-    keys = [keys_of(1, PAIR, (first, 1), (other, 1))]
-    for _ in range(3):
-        # Its peer may not have noticed.
-        first.stamp(True)
-        keys.append(keys_of(1, PAIR, (first, 1), (other, 1)))
-
-    assert all(key == other_key for key, other_key in keys)
-    assert len({key for key, _ in keys}) == 4
-
-
-def test_a_new_incarnation_under_an_old_id_has_a_group_with_the_survivor_at_once() -> None:
-    """Lighthouse and replica were started again between two syncs, so that number, members and step are the same."""
-    survivor, lost = member(), member()
-    before = keys_of(1, PAIR, (survivor, 3), (lost, 3))
-
-    after = keys_of(1, PAIR, (survivor, 3), (member(is_new=True), 3))
-
-    assert after[0] == after[1] != before[0] == before[1]
-
-
-def test_a_member_that_was_left_behind_has_a_group_with_the_others_at_once() -> None:
-    """What it was in last has the number and the members of what it is in now, as counted after a restart."""
-    first, other, behind = member(), member(), member()
-    trio = ("replica_0:a", "replica_1:b", "replica_2:c")
-    keys_of(1, trio, (first, 3), (other, 3), (behind, 3))
-    keys_of(2, PAIR, (first, 4), (other, 4))
-
-    after = keys_of(1, trio, (first, 5), (other, 5), (behind, 4))
-
-    assert len(set(after)) == 1
-
-
-def test_a_key_is_a_positive_56_bit_integer() -> None:
-    """In a signed 64-bit integer, where 0 stands for no quorum."""
-    client = member()
-
-    keys = [key_of(client, number, PAIR) for number in range(64)]
-
-    assert all(0 < key < 2**56 for key in keys)
-    assert len(set(keys)) == 64
-
-
-@given(st.data())
-def test_members_agree_on_the_key_and_on_rebuilding_their_group(data: st.DataObject) -> None:
-    """Over any history of a Lighthouse and of three replicas that are restarted, fail in a sync or miss some."""
-    clients = [member(is_new=True) for _ in range(3)]
-    steps, groups = [1, 1, 1], [0, 0, 0]
-    last: tuple[int, tuple[int, ...]] = (0, ())
-    used: set[int] = set()
-    for _ in range(data.draw(st.integers(1, 12))):
-        for slot in data.draw(st.sets(st.integers(0, 2), max_size=1)):
-            clients[slot], steps[slot], groups[slot] = member(is_new=True), max(steps), 0
-        if data.draw(st.booleans()):
-            last = (0, ())
-        slots = tuple(sorted(data.draw(st.sets(st.integers(0, 2), min_size=1))))
-        number = last[0] + int(slots != last[1] or any(clients[slot]._stamp for slot in slots))
-        last = number, slots
-
-        keys = keys_of(
-            number, tuple(f"replica_{slot}:x" for slot in slots), *((clients[slot], steps[slot]) for slot in slots)
-        )
-
-        assert len(set(keys)) == 1
-        fresh = [groups[slot] != keys[0] for slot in slots]
-        # All set it up, under a key that never was, or all have it.
-        assert not any(fresh) or (all(fresh) and keys[0] not in used)
-        used.add(keys[0])
-        newest = max(steps[slot] for slot in slots)
-        commits = data.draw(st.booleans())
-        has_all = all(steps[slot] == newest for slot in slots)
-        for slot in slots:
-            groups[slot] = keys[0]
-            took_part = commits and steps[slot] == newest
-            clients[slot].stamp(not (took_part and has_all))
-            steps[slot] += took_part
-
-
-# -- the request -------------------------------------------------------------------------------------------------------
-
-
-class FakeManager:
-    """torchft's Manager with requests that the test answers."""
-
-    def __init__(self) -> None:
-        self._client: Any = Lighthouse()
-        self.states: list[dict[str, int]] = []
-        self.requests: list[Future[None]] = []
-        self.error: Any = None
-        self.left = False
-        self._quorum_future: Future[None] | None = None
-
-    def load_state_dict(self, state: dict[str, int]) -> None:
-        self.states.append(state)
-
-    def start_quorum(self, *, allow_heal: bool) -> None:
-        assert not allow_heal
-        if self._quorum_future is not None:
-            self._quorum_future.result()
-        self._quorum_future = Future()
-        self.requests.append(self._quorum_future)
-
-    def errored(self) -> Any:
-        return self.error
-
-    def shutdown(self, wait: bool) -> None:
-        assert not wait
-        self.left = True
-
-    def answers(self, number: int, members: tuple[str, ...] = PAIR) -> None:
-        self._client._client.will_say(number, members)
-        self._client._quorum(step=1)
-        self.requests[-1].set_result(None)
-
-
-@pytest.fixture
-def manager() -> FakeManager:
-    return FakeManager()
-
-
-@pytest.fixture
-def quorum_request(manager: FakeManager) -> QuorumRequest:
-    return QuorumRequest(manager)
-
-
-def test_a_request_is_pending_until_its_quorum_is_taken(quorum_request: QuorumRequest, manager: FakeManager) -> None:
-    assert (quorum_request.pending, quorum_request.is_answered, quorum_request.wait(0)) == (False, False, True)
-
-    quorum_request.send(3)
-    assert (quorum_request.pending, quorum_request.is_answered, quorum_request.wait(0)) == (True, False, False)
-    manager.answers(7)
-    assert (quorum_request.pending, quorum_request.is_answered, quorum_request.wait(0)) == (True, True, True)
-    quorum = quorum_request.take()
-
-    assert (quorum_request.pending, quorum_request.is_answered, quorum_request.wait(0)) == (False, False, True)
-    assert (quorum.number, quorum.replica_ids) == (7, PAIR)
-    assert manager.states == [{"step": 3 + COLD_START_STEP, "batches_committed": 0}]
-
-
-def test_a_pending_request_is_not_asked_again_but_its_step_follows(
-    quorum_request: QuorumRequest, manager: FakeManager
-) -> None:
-    quorum_request.send(3)
-    quorum_request.send(4)
-
-    assert len(manager.requests) == 1
-    assert [state["step"] - COLD_START_STEP for state in manager.states] == [3, 4]
-    manager.answers(1)
-    quorum_request.take()
-    quorum_request.send(5)
-    assert len(manager.requests) == 2
-
-
-def test_a_request_that_failed_does_not_stand_in_the_way_of_the_next(
-    quorum_request: QuorumRequest, manager: FakeManager
-) -> None:
-    quorum_request.send(3)
-    manager.requests[-1].set_exception(TimeoutError("the Lighthouse is gone"))
-    assert quorum_request.is_answered
-
-    with pytest.raises(QuorumFailed, match="did not meet: the Lighthouse is gone"):
-        quorum_request.take()
-
-    assert not quorum_request.pending
-    quorum_request.send(3)
-    manager.answers(2)
-    assert quorum_request.take().number == 2
-
-
-def test_a_group_that_could_not_be_set_up_is_no_quorum(quorum_request: QuorumRequest, manager: FakeManager) -> None:
-    quorum_request.send(3)
-    manager.answers(2)
-    manager.error = SimpleNamespace(original_exception=ConnectionError("the store is down"))
-
-    with pytest.raises(QuorumFailed, match="was not set up: the store is down"):
-        quorum_request.take()
-
-    assert not quorum_request.pending
-
-
-def test_only_an_unbroken_group_may_stay(quorum_request: QuorumRequest, manager: FakeManager) -> None:
-    commit_failures, keys = [], []
-    for broken in [True, False, True, True, False]:
-        quorum_request.rebuild_group(broken)
-        quorum_request.send(0)
-        manager.answers(1)
-        keys.append(quorum_request.take().key)
-        commit_failures.append(manager._client._client.asked[-1]["commit_failures"])
-
-    assert commit_failures == [1, 0, 1, 1, 0]
-    assert keys[0] == keys[1]
-    assert keys[3] == keys[4]
-    assert len(set(keys)) == 3
-
-
-def test_a_new_incarnation_asks_for_a_new_group(quorum_request: QuorumRequest, manager: FakeManager) -> None:
-    quorum_request.send(0)
-    manager.answers(1)
-
-    assert manager._client._client.asked[-1]["commit_failures"] == 1
-
-
-def test_a_shutdown_does_not_wait_for_the_manager(quorum_request: QuorumRequest, manager: FakeManager) -> None:
-    quorum_request.shutdown()
-
-    assert manager.left
-
-
-@pytest.fixture
-def real_request() -> Iterator[QuorumRequest]:
-    store = dist.TCPStore(HOST, 0, is_master=True, wait_for_workers=False, timeout=timedelta(seconds=30))
-    with lighthouse() as address:
-        group = Group(connect_s=OUTER.connect_timeout_s, timeout_s=OUTER.timeout_s)
-        request = QuorumRequest(
-            make_manager(
-                ManagerAddress(slot=3, rank=0, ranks=1, lighthouse=address, host=HOST),
-                config=OUTER,
-                min_replicas=1,
-                store=store,
-                group=group,
-            )
-        )
-        try:
-            yield request
-        finally:
-            request.shutdown()
-            group.abort()
-
-
-def test_a_real_lighthouse_gives_a_new_key_only_after_a_broken_group(real_request: QuorumRequest) -> None:
-    """With torchft's own Manager, whose inner parts the request reaches into."""
-    taken = []
-    for outer_step, broken in enumerate([False, False, True]):
-        real_request.rebuild_group(broken)
-        real_request.send(outer_step)
-        assert real_request.wait(30)
-        taken.append(real_request.take())
-
-    assert [[slot_of(i) for i in quorum.replica_ids] for quorum in taken] == [[3]] * 3
-    assert [quorum.rank for quorum in taken] == [0] * 3
-    # The second quorum is the first one still; the third has a group of its own.
-    assert taken[0] == taken[1]
-    assert taken[2].number > taken[1].number
-    assert taken[2].key != taken[1].key
-
-
-# -- numbers for people ------------------------------------------------------------------------------------------------
-
-
-def quorum_of(number: int, members: tuple[str, ...] = PAIR, group: int = 0) -> Quorum:
-    """``group`` tells groups apart that have the same number and members."""
-    key = hash((number, members, group)) % 2**40 + 1
-    return Quorum(key=key, number=number, replica_ids=members, rank=0)
-
-
-def shown(numbering: QuorumNumbering, quorum: Quorum, *others: int) -> int:
-    numbering.record(quorum)
-    return numbering.agree([numbering.base, *others])
-
-
-def test_the_quorum_number_is_the_lighthouses_until_a_restart() -> None:
-    numbering = QuorumNumbering()
-
-    assert [shown(numbering, quorum_of(number, ALONE if number > 2 else PAIR)) for number in (1, 2, 2, 3, 7)] == [
-        1,
-        2,
-        2,
-        3,
-        7,
-    ]
-
-
-def test_the_quorum_number_keeps_rising_after_a_lighthouse_restart() -> None:
-    numbering = QuorumNumbering()
-
-    assert [shown(numbering, quorum_of(number)) for number in (1, 5, 1, 2, 1)] == [1, 5, 6, 7, 8]
-
-
-def test_replicas_that_begin_anew_together_go_on_counting() -> None:
-    numbering = QuorumNumbering(42)
-
-    assert [shown(numbering, quorum_of(number)) for number in (3, 4, 1)] == [45, 46, 47]
-
-
-def test_the_same_number_with_other_members_indicates_a_restart() -> None:
-    numbering = QuorumNumbering()
-    shown(numbering, quorum_of(1))
-
-    assert shown(numbering, quorum_of(1, REPLACED)) == 2
-
-
-def test_the_same_number_for_another_group_indicates_a_restart() -> None:
-    """As after a restart of the Lighthouse and of a replica, which has kept its id."""
-    numbering, joiner = QuorumNumbering(), QuorumNumbering()
-    shown(numbering, quorum_of(1))
-    joiner.load(numbering.to_list())
-
-    assert shown(numbering, quorum_of(1, group=1)) == shown(joiner, quorum_of(1, group=1)) == 2
-
-
-def test_a_joiner_gets_the_same_quorum_number_as_its_peers() -> None:
-    old, joiner = QuorumNumbering(), QuorumNumbering()
-    for number in (4, 1, 2):
-        shown(old, quorum_of(number))
-    joiner.load(old.to_list())
-
-    old.record(quorum_of(3, REPLACED))
-    joiner.record(quorum_of(3, REPLACED))
-
-    assert old.agree([old.base, joiner.base]) == joiner.agree([old.base, joiner.base]) == 7
-
-
-def test_a_member_that_missed_a_restart_hears_of_it() -> None:
-    knows, missed = QuorumNumbering(), QuorumNumbering()
-    for number in (4, 1):
-        shown(knows, quorum_of(number))
-    shown(missed, quorum_of(1))
-
-    bases = []
-    for numbering in (knows, missed):
-        numbering.record(quorum_of(5, REPLACED))
-        bases.append(numbering.base)
-
-    assert bases == [4, 0]
-    assert [numbering.agree(bases) for numbering in (knows, missed)] == [9, 9]
-
-
-@given(st.lists(st.tuples(st.sets(st.integers(0, 2), min_size=1), st.integers(1, 3), st.booleans()), max_size=15))
-def test_all_members_show_the_same_number_and_it_only_grows(history: list[tuple[set[int], int, bool]]) -> None:
-    """Over any history of a Lighthouse that skips numbers and is restarted, with replicas that are away for a while."""
-    numberings = {slot: QuorumNumbering() for slot in range(3)}
-    seen: dict[int, tuple[Quorum, int]] = {}
-    number = 0
-    for slots, skipped, restarted in history:
-        number = (0 if restarted else number) + skipped
-        quorum = quorum_of(number, tuple(f"replica_{slot}:x" for slot in sorted(slots)))
-        for slot in slots:
-            numberings[slot].record(quorum)
-        bases = [numberings[slot].base for slot in slots]
-
-        numbers = {numberings[slot].agree(bases) for slot in slots}
-
-        assert len(numbers) == 1
-        for slot in slots:
-            before = seen.get(slot)
-            if before is not None:
-                looks_the_same = before[0] == quorum
-                assert min(numbers) > before[1] or (looks_the_same and min(numbers) == before[1])
-            seen[slot] = quorum, min(numbers)
+def test_a_stranger_is_named_before_its_store_is_dialled(run, keep, stranger):
+    ranks = run.start(2, ranks=2)
+    run.ask_and_vanish(stranger, keep(ReservedPort(HOST, 0)).number)
+    for rank in ranks:
+        rank.request.send(0)
+    for rank in ranks:
+        with pytest.raises(QuorumFailed, match="which this run did not start") as raised:
+            rank.take()
+        assert repr(stranger[:80]) in str(raised.value)
+        assert "replica_2" not in str(raised.value)
+
+
+def in_set_up(run, rank):
+    """Have a rank wait in a set-up for replica 1, which does not come."""
+    run.ask_and_vanish(IDS.of(Member(1, 0)), rank.store.port)
+    rank.request.send(0)
+    wait_until(lambda: rank.request.quorum)
+
+
+@pytest.mark.parametrize(
+    ("end", "reason"),
+    [
+        (lambda run, rank: run.dead.add(Member(1, 0)), "was not set up: replica 1 ended first"),
+        (lambda run, rank: rank.request.give_up("it is late"), "^it is late$"),
+    ],
+    ids=["a known death", "giving up"],
+)
+def test_a_set_up_ends_without_its_timeout_and_the_next_one_succeeds(run, end, reason):
+    (rank,) = run.start(0)
+    in_set_up(run, rank)
+    assert not rank.request.is_answered
+
+    end(run, rank)
+
+    with pytest.raises(QuorumFailed, match=reason):
+        rank.take()
+    meet([rank, *run.start(1, 1)])
+    assert len(run.set_ups) == 2
+
+
+def test_a_member_that_does_not_come_is_named_although_it_came_to_the_last_set_up(run):
+    first, _ = pair = run.start(0, timeout_s=1.0) + run.start(1)
+    meet(pair)
+    in_set_up(run, first)
+    with pytest.raises(QuorumFailed, match=r": replica 1 did not come within diloco\.connect_timeout_s = 1$"):
+        first.take()
+
+
+def test_a_store_that_died_with_its_member_is_not_waited_for(run):
+    (rank,) = run.start(1)
+    with closing(ReservedPort(HOST, 0)) as port:
+        run.ask_and_vanish(IDS.of(Member(0, 0)), port.number)
+        rank.request.send(0)
+        with pytest.raises(QuorumFailed, match="Connection refused"):
+            rank.take()
+
+
+def test_giving_up_ends_the_running_operation(run):
+    first, _ = pair = run.start(0) + run.start(1)
+    meet(pair)
+    gathered = first.gather(2)
+    first.request.give_up("it is late")
+    with pytest.raises(ExchangeError, match="it is late"):
+        gathered()
 
 
 @pytest.mark.parametrize("is_answered", [False, True])
-def test_the_group_of_an_abandoned_request_is_aborted_once_it_is_set_up(is_answered: bool) -> None:
-    manager, aborts = FakeManager(), []
-    request = QuorumRequest(manager)
-    request.send(0)
+def test_the_group_of_an_abandoned_request_is_aborted_once_it_is_set_up(run, is_answered):
+    leaves, stays = run.start(0) + run.start(1)
+    leaves.request.send(0)
     if is_answered:
-        manager.answers(1)
+        stays.request.send(0)
+        assert leaves.request.wait(WAIT_S)
 
-    request.abandon(lambda: aborts.append(request.is_answered))
+    leaves.request.close()
 
-    if not is_answered:
-        manager.answers(1)
-    assert aborts == [True]
+    stays.request.send(0)
+    with pytest.raises((QuorumFailed, ExchangeError)):
+        in_daemon_thread(lambda: stays.take() and stays.gather(2)()).result(WAIT_S)
+
+
+@pytest.mark.parametrize(("holders", "set_ups"), [(2, 0), (1, 2)])
+def test_a_prepared_group_is_taken_only_if_all_have_it(run, holders, set_ups):
+    pair, store = run.start(0) + run.start(1), open_store(HOST)
+    address = f"{HOST}:{store.port}/prepared"
+    for number, rank in enumerate(pair):
+        rank.group.prepared.start(address, [replica_name(0), replica_name(1)], number, lambda: None)
+    wait_until(lambda: all(rank.group.prepared.states[address] is PreparedState.READY for rank in pair))
+    for rank in pair[holders:]:
+        rank.group.prepared.abandon(address)
+    run.set_ups.clear()
+
+    meet(pair)
+
+    assert len(run.set_ups) == set_ups

@@ -1,0 +1,193 @@
+"""The replicas that the registry has a quorum wait for, and those that it has sit out."""
+
+import pytest
+
+from elastic_train.lighthouse.grace_window import GraceWindow
+from elastic_train.lighthouse.members import (
+    CommitId,
+    Holding,
+    LinkReport,
+    Member,
+    Membership,
+    Outcome,
+    PeerEntry,
+    RegistryStart,
+    ReplicaProgress,
+    Vote,
+    WaitReport,
+)
+from elastic_train.lighthouse.registry import IncarnationEnded, Registry
+from tests.support.clocks import ManualClock
+
+GRACE_S = 8.0
+START, FIRST = CommitId(0), CommitId(1, 11)
+
+
+def progress(registry, slot, incarnation=0, **flags):
+    usual = ReplicaProgress(incarnation, 0, at_sync=False, left=False, is_member=True)
+    registry.record_progress(slot, usual._replace(**flags))
+
+
+def join(registry, slot, commit=START, incarnation=0):
+    registry.register(slot, PeerEntry(incarnation=incarnation, addresses=("http://a:1",)))
+    registry.record_holding(Holding(Member(slot, incarnation), registry.state.epoch, commit))
+    progress(registry, slot, incarnation)
+
+
+def training(*commits, grace_s=None, clock=None):
+    """Return the registry of members that have held these commits for long, by slot."""
+    clock = clock or ManualClock()
+    registry = Registry(clock, window=grace_s and GraceWindow(grace_s, 1))
+    for slot, commit in enumerate(commits):
+        join(registry, slot, commit)
+    clock.advance(10 * GRACE_S)
+    return registry
+
+
+def vote_of(registry, slot, *, of=1, gives_up=False):
+    return Vote(Member(slot, 0), registry.state.epoch, FIRST, START, of, 7, gives_up)
+
+
+def awaited(registry, ahead_s=0.0):
+    return [member.slot for member in registry.awaited(ahead_s)]
+
+
+def wait(registry, slot, waited_s):
+    return registry.record_wait(WaitReport(Member(slot, 0), 0, waited_s))
+
+
+def test_without_a_window_a_member_is_awaited_until_it_is_known_dead():
+    registry = training(START, START)
+    assert (wait(registry, 0, 1e6), awaited(registry)) == (set(), [0, 1])
+    registry.record_ended(1, 0)
+    assert awaited(registry) == [0]
+    join(registry, 1, incarnation=1)
+    assert registry.awaited() == [Member(0, 0), Member(1, 1)]
+
+
+def test_a_member_without_the_head_is_awaited_only_once_it_asks_for_a_quorum():
+    registry = training(START, START)
+    registry.vote(vote_of(registry, 0))
+    assert awaited(registry) == [0]
+    progress(registry, 1, at_sync=True)
+    assert awaited(registry) == [0, 1]
+
+
+@pytest.mark.parametrize("flags", [{"is_member": False}, {"left": True}, {"left": True, "at_sync": True}], ids=str)
+def test_a_holder_that_comes_to_no_sync_is_not_awaited(flags):
+    registry = training(START, START)
+    progress(registry, 1, **flags)
+    assert awaited(registry) == [0]
+
+
+def test_a_restarted_registry_awaits_every_living_replica_until_it_knows_the_head():
+    replicas = tuple(Member(slot, 0) for slot in range(4))
+    registry = Registry(start=RegistryStart(restarts=1, membership=Membership(ended={3: 0}), replicas=replicas))
+    assert awaited(registry) == [0, 1, 2]
+    join(registry, 0, START)
+    join(registry, 1, FIRST)
+    assert awaited(registry) == [0, 1, 2]
+    join(registry, 2, FIRST)
+    assert awaited(registry) == [1, 2]
+
+
+def test_a_late_member_is_not_awaited_and_is_named_to_the_ranks_whose_window_is_over():
+    registry = training(START, START, START, grace_s=GRACE_S)
+    assert [wait(registry, slot, GRACE_S - 1) for slot in (0, 1)] == [set(), set()]
+    assert (awaited(registry), awaited(registry, ahead_s=1.0)) == ([0, 1, 2], [0, 1])
+    assert [wait(registry, slot, GRACE_S) for slot in (0, 1)] == [set(), {2}]
+    assert awaited(registry) == [0, 1]
+    assert registry.record_wait(WaitReport(Member(0, 0), 1, 1.0)) == set()
+
+
+@pytest.mark.parametrize(
+    ("act", "late"),
+    [
+        (lambda registry: progress(registry, 1, at_sync=True), set()),
+        (lambda registry: registry.vote(vote_of(registry, 1, of=2)), set()),
+        (lambda registry: registry.record_holding(Holding(Member(1, 0), registry.state.epoch, START)), set()),
+        (lambda registry: progress(registry, 1), {1}),
+        (lambda registry: registry.vote(vote_of(registry, 1, of=2, gives_up=True)), {1}),
+    ],
+    ids=["asks for a quorum", "votes", "reports its commit", "only trains", "only gives up"],
+)
+def test_a_replica_that_has_just_come_to_the_sync_is_not_late(act, late):
+    registry = training(START, START, grace_s=GRACE_S)
+    act(registry)
+    assert wait(registry, 0, GRACE_S) == late
+
+
+@pytest.mark.parametrize("how", ["ended", "replaced"])
+def test_the_death_of_the_last_holder_begins_an_epoch_in_which_it_has_no_say(how):
+    registry = training(START, START)
+    assert registry.vote(vote_of(registry, 1)).result(0).outcome is Outcome.COMMITTED
+    before = registry.state.epoch
+    if how == "ended":
+        registry.record_ended(1, 0)
+    else:
+        registry.register(1, PeerEntry(incarnation=1, addresses=("http://a:1",)))
+    assert registry.state.epoch > before
+    held = Holding(Member(1, 0), registry.state.epoch, FIRST)
+    for call, message in (
+        (registry.vote, vote_of(registry, 1)),
+        (registry.confirm, held),
+        (registry.record_holding, held),
+    ):
+        with pytest.raises(IncarnationEnded):
+            call(message)
+
+
+# -- broken links ------------------------------------------------------------------------------------------------------
+
+
+def cannot_reach(registry, slot, *slots, rank=0):
+    registry.record_links(LinkReport(Member(slot, 0), rank, slots))
+
+
+def cut_off(registry, replicas=3):
+    """Return, for each slot that must sit out, the slots that it has no link with."""
+    return {slot: others for slot in range(replicas) if (others := registry.cut_off_from(Member(slot, 0)))}
+
+
+@pytest.mark.parametrize(("reporter", "unreached"), [(0, 1), (1, 0)])
+def test_one_end_of_a_broken_link_sits_out_whichever_reports_it(reporter, unreached):
+    registry = training(START, START, START)
+    assert cut_off(registry) == {}
+    cannot_reach(registry, reporter, unreached)
+    assert cut_off(registry) == {1: {0}}
+
+
+@pytest.mark.parametrize(("others_hold", "expected"), [(FIRST, {0: {1, 2}}), (START, {1: {0}, 2: {0}})])
+def test_an_isolated_replica_sits_out_unless_it_alone_holds_the_head(others_hold, expected):
+    registry = training(FIRST, others_hold, others_hold)
+    cannot_reach(registry, 0, 1, 2)
+    assert cut_off(registry) == expected
+
+
+def test_a_link_is_broken_until_every_rank_reaches_its_peer_again():
+    registry = training(START, START)
+    for rank in (0, 1):
+        cannot_reach(registry, 0, 1, rank=rank)
+    cannot_reach(registry, 0, rank=0)
+    assert cut_off(registry) == {1: {0}}
+    cannot_reach(registry, 0, rank=1)
+    assert cut_off(registry) == {}
+
+
+@pytest.mark.parametrize(
+    "go", [lambda registry: registry.record_ended(0, 0), lambda registry: progress(registry, 0, left=True)]
+)
+def test_no_replica_sits_out_for_one_that_has_died_or_left(go):
+    registry = training(START, START)
+    cannot_reach(registry, 1, 0)
+    go(registry)
+    assert registry.cut_off_from(Member(1, 0)) == set()
+
+
+def test_a_report_ends_with_its_sender_but_outlives_the_replica_that_it_names():
+    registry = training(START, START, START)
+    cannot_reach(registry, 0, 1)
+    join(registry, 1, incarnation=1)
+    assert registry.cut_off_from(Member(1, 1)) == {0}
+    join(registry, 0, incarnation=1)
+    assert registry.cut_off_from(Member(1, 1)) == set()
