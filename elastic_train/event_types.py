@@ -19,6 +19,8 @@ REPLICA_LIMIT = 1 << 14
 """Replicas of a run. Readers of its log keep a record for each."""
 IMPORT_WAIT = "PyTorch to be imported"
 """The ``what`` of the wait that is part of every start on a host with a fork server. It is no trouble."""
+LINK_WAIT = "a broken link"
+"""The ``what`` of the wait that follows ``link_broken``."""
 PREEMPTED = "a process of it was told to end, by SIGTERM"
 ASKED_TO_LEAVE = "it was asked to leave, from outside"
 """The ``error`` of a replica that left in order, on a scheduler's notice or at the user's request. Readers of logs tell
@@ -411,7 +413,7 @@ _JOINER = {
         "all ranks have their state",
         {
             "source": "`peers`, or `memory` of its own host",
-            "donors": "slots; from memory: the peer that confirmed it, or itself if it went back to its last commit",
+            "donors": "slots; from memory: a peer with that state, or itself if it went back to its last commit",
             "donor_bytes": "by slot",
             "rank_donors": "each rank's primary; its own slot if it kept its moments, and fetched the rest",
             "outer_step": "",

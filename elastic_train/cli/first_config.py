@@ -63,8 +63,6 @@ _LONGEST_ON_CPU, _LONGEST_ON_GPU = 1024, 8192
 """Of a sequence, unless the user names its length."""
 _EPOCHS = 2
 """Of a trained model, as in Tulu 3 (arXiv 2411.15124). With more, a model tends to memorize small data."""
-_FEWEST_FOR_GRACE = 3
-"""With fewer replicas, no strict majority can leave one out."""
 _HOST = re.compile(r"(?:\[[^\[\]]*\]|[^\s,])+")
 """A comma in brackets belongs to a range, as in node[1-4,7]."""
 
@@ -429,8 +427,8 @@ def _averaging(answers: InitAnswers, interval: int) -> Iterator[_Entry]:
         yield _Entry("diloco.constant_batch", True, comment)
         return
     yield _Entry("diloco.sync_every", interval, "Steps between two averagings. The run chooses the outer optimizer.")
-    if answers.scheduler != "local" and answers.replicas >= _FEWEST_FOR_GRACE:
-        yield _Entry("diloco.grace_s", 5.0, "How long a majority waits for a slow or hung replica.")
+    if answers.scheduler != "local" and answers.replicas > 1:
+        yield _Entry("diloco.grace_s", 5.0, "How long the others wait for a slow or hung replica.")
 
 
 def _machines(answers: InitAnswers, gpus: int) -> Iterator[_Entry]:

@@ -134,7 +134,7 @@ def _replicas(config: RunConfig) -> Iterator[Problem]:
             ("lighthouse.min_replicas", "orchestrator.replicas"),
             f"{setting('lighthouse.min_replicas')} is more than {setting('orchestrator.replicas')}",
         )
-    if config.diloco.manager_port and replicas > 1 and config.replicas_per_host > 1:
+    if config.diloco.fixed_manager_port and replicas > 1 and config.replicas_per_host > 1:
         yield Problem(
             ("diloco.manager_port", "orchestrator.replicas"),
             f"{setting('diloco.manager_port')} can serve only one replica on a machine, but "

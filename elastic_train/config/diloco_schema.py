@@ -42,9 +42,9 @@ class DilocoConfig:
     mean number of steps."""
 
     grace_s: Positive | None = None
-    """Grace window: how long a strict majority of the last sync's replicas waits for the others before it commits
-    without them. A late replica catches up, and its progress counts in a later sync. Unset: all wait for every living
-    replica."""
+    """Grace window: once half of the replicas with the last commit have waited this long, they go on without those that
+    are late. It works with any number of replicas, and with both ways of averaging. A late replica rejoins by itself,
+    and with DiLoCo its progress counts in a later sync. Unset: a sync waits for a replica until that is known dead."""
 
     weighting: Literal["tokens", "uniform"] = "tokens"
     """Weight of a replica in the average: the tokens that it trained since the last sync, or the same for all."""
@@ -104,26 +104,33 @@ class DilocoConfig:
     """Timeout of the wait for a quorum. It is long, because a request is meant to stay pending."""
 
     connect_timeout_s: Positive = 10.0
-    """Timeout for connecting to the Lighthouse or a peer's manager, and for setting up gloo between replicas."""
+    """Timeout for connecting to the Lighthouse. In the elastic engine, it also limits the wait for the next member of a
+    new group and the set-up of gloo between replicas. A probe for a broken link waits half as long."""
 
     quorum_retries: Count = 36000
     """Retries of a failed request to the Lighthouse, for example while it restarts. The elastic engine retries until
     diloco.quorum_timeout_s instead."""
 
     manager_port: Port = 0
-    """Port of each replica's torchft manager; 0: any free port."""
+    """Port of each replica's torchft Manager; 0: any free port."""
 
     max_retries: Count = 10
-    """Consecutive failed syncs that a replica tolerates before it restarts.
+    """Consecutive failed attempts at a sync that a replica tolerates before it restarts.
 
     The replicas restart in turn, so that one keeps the state: each tolerates one more than the one before it.
-    A joiner, which is the likely cause, tolerates half as many.
+    In the elastic engine a joiner, which is the likely cause, tolerates half as many. A replica with a broken link
+    sits out instead, from the second failure on, and its count begins anew.
     """
 
     @property
     def traits(self) -> EngineTraits:
         """What the chosen engine can do."""
         return traits_of(self.engine, self.averaging, self.gradient_steps)
+
+    @property
+    def fixed_manager_port(self) -> int:
+        """``manager_port`` if that is in force, else 0."""
+        return self.manager_port if self.traits.has_manager else 0
 
     @property
     def overlaps(self) -> bool:

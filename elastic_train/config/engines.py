@@ -41,7 +41,7 @@ class EngineTraits:
     retries_syncs: bool
     """A failed sync changes nothing and is retried. So no token is lost, and a replica that gives up has its commit."""
     uses_registry: bool
-    """Replicas register, so a known death reaches the Lighthouse at once, and groups can connect in advance."""
+    """The registry decides its commits, and tells the Lighthouse which replicas to wait for."""
     serves_snapshots: bool
     """Ranks keep a snapshot in host memory, which joiners fetch through ``peer_ckpt/`` while the donor trains."""
     heals_in_quorum: bool
@@ -53,6 +53,11 @@ class EngineTraits:
     averages_gradients: bool = False
     """Replicas average gradients at every step: in the whole run, or if it has an outer state, in its first steps."""
     fixed_keys: tuple[FixedKey, ...] = ()
+
+    @property
+    def has_manager(self) -> bool:
+        """Whether each replica runs torchft's Manager, which has a port, and sends its heartbeats and requests."""
+        return not self.uses_registry
 
     def __post_init__(self) -> None:
         if self.is_resumable and self.outer_state is OuterStateKind.LIKE_PARAMETERS:

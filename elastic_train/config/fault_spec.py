@@ -13,7 +13,7 @@ POINT_PLACES = {
     "quorum": "when the replica has asked for a quorum and has no answer yet",
     "reduce": "after the first bucket of a sync",
     "vote": "when the result of a sync is ready, before the replica votes",
-    "commit": "when the vote has passed, before the anchor moves",
+    "commit": "when the sync is committed, before the anchor moves",
     "snapshot": "before the state for joiners is copied, after each outer step",
     "evaluate": "when that replica begins an evaluation; step 0 is that of the starting weights",
 }

@@ -127,7 +127,8 @@ _COMPILES = equals("compile.enable", True)
 _PIPELINE = above("parallelism.pipeline_parallel_degree", 1)
 _RECOMPUTES = partial(equals, "activation_checkpoint.mode")
 _OWN_LIGHTHOUSE = equals("lighthouse.address", "")
-_REGISTERS = engine_has(lambda traits: traits.uses_registry)
+REGISTERS = engine_has(lambda traits: traits.uses_registry)
+HAS_MANAGER = engine_has(lambda traits: traits.has_manager)
 _SERVES_SNAPSHOTS = engine_has(lambda traits: traits.serves_snapshots)
 _GRADIENTS = equals("diloco.averaging", "gradients")
 _UPDATES = equals("diloco.averaging", "updates") | given("diloco.gradient_steps")
@@ -261,10 +262,10 @@ TABLE: Mapping[str, KeyRule] = MappingProxyType(
         "debug.deterministic_warn_only": KeyRule(when=equals("debug.deterministic", True)),
         "debug.moe_force_load_balance": KeyRule(when=_EXPERTS, is_error=True),
         "lighthouse.port": KeyRule(when=_OWN_LIGHTHOUSE),
-        "lighthouse.join_timeout_ms": KeyRule(when=_OWN_LIGHTHOUSE),
+        "lighthouse.join_timeout_ms": KeyRule(when=HAS_MANAGER & _OWN_LIGHTHOUSE),
         "lighthouse.heartbeat_timeout_ms": KeyRule(when=_OWN_LIGHTHOUSE),
         "lighthouse.quorum_tick_ms": KeyRule(when=_OWN_LIGHTHOUSE),
-        "diloco.grace_s": KeyRule(when=_REGISTERS & _OWN_LIGHTHOUSE, is_error=True),
+        "diloco.grace_s": KeyRule(when=REGISTERS & _OWN_LIGHTHOUSE, is_error=True),
         "diloco.gradient_steps": KeyRule(when=_GRADIENTS),
         "diloco.constant_batch": KeyRule(when=_GRADIENTS),
         "diloco.overlap_backward": KeyRule(when=_GRADIENTS),
@@ -272,12 +273,13 @@ TABLE: Mapping[str, KeyRule] = MappingProxyType(
         "diloco.outer_warmup": KeyRule(when=above("diloco.outer_momentum", 0) & _UPDATES),
         "diloco.merge_alpha": KeyRule(when=above("diloco.overlap_steps", 0), is_error=True),
         "diloco.bucket_mb": KeyRule(when=engine_has(lambda traits: traits.syncs_in_buckets)),
-        "diloco.prepare_groups": KeyRule(when=_REGISTERS),
+        "diloco.prepare_groups": KeyRule(when=REGISTERS),
         "diloco.anchor_device": KeyRule(when=ACCELERATOR & _UPDATES),
-        "diloco.quorum_retries": KeyRule(when=_HEALS_IN_QUORUM),
-        "peer_ckpt.idle_timeout_s": KeyRule(when=_REGISTERS),
-        "peer_ckpt.donors": KeyRule(when=_REGISTERS),
-        "peer_ckpt.streams": KeyRule(when=_REGISTERS),
+        "diloco.quorum_retries": KeyRule(when=HAS_MANAGER),
+        "diloco.manager_port": KeyRule(when=HAS_MANAGER),
+        "peer_ckpt.idle_timeout_s": KeyRule(when=REGISTERS),
+        "peer_ckpt.donors": KeyRule(when=REGISTERS),
+        "peer_ckpt.streams": KeyRule(when=REGISTERS),
         "peer_ckpt.snapshots": KeyRule(when=_SERVES_SNAPSHOTS & _UPDATES),
         "peer_ckpt.shared_memory": KeyRule(when=_SERVES_SNAPSHOTS & _UPDATES),
         "peer_ckpt.http_chunks": KeyRule(when=_HEALS_IN_QUORUM),
@@ -365,8 +367,6 @@ def notes(config: RunConfig) -> Iterator[str]:
             "is used; to compile nothing, set compile.enable = false"
         )
     diloco = config.diloco
-    if diloco.traits.averages_gradients and diloco.grace_s is not None:
-        yield "diloco.grace_s is not in force while gradients are averaged: every step waits for every living replica"
     if diloco.traits.averages_gradients and diloco.compression != diloco.gradient_compression:
         yield f"{setting_text(config, 'diloco.compression')} is for DiLoCo's updates only: gradients travel as bf16"
 

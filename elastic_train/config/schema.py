@@ -41,9 +41,8 @@ from elastic_train.config.torchtitan_schema import (
 )
 
 _KNOWN_DEATH_MS = 300
-"""Three of torchft's heartbeats."""
 _KNOWN_DEATH_PER_REPLICA_MS = 20
-"""Every replica needs several heartbeats in that time. So it grows with the replicas, and their total rate does not."""
+"""The registry sends several heartbeats for each replica in that time. It grows, so that their total rate does not."""
 
 
 @section
@@ -83,7 +82,7 @@ class OrchestratorConfig:
 
 @section
 class LighthouseConfig:
-    """The quorum service, which tracks the live replicas by their heartbeats."""
+    """The quorum service, which decides which replicas take part in a sync."""
 
     address: str = ""
     """An external Lighthouse, as http://host:port; empty: the run starts its own."""
@@ -100,11 +99,12 @@ class LighthouseConfig:
 
     join_timeout_ms: PositiveInt = 600_000
     """How long a quorum waits for stragglers: live replicas that have not requested it yet. It must cover two
-    intervals. The elastic engine waits longer for a live member of the last sync, up to diloco.quorum_timeout_s."""
+    intervals. The elastic engine has diloco.grace_s instead."""
 
     heartbeat_timeout_ms: PositiveInt = 5000
-    """Time without a heartbeat after which a replica counts as dead. The elastic engine waits less for a replica whose
-    processes were seen to exit."""
+    """With the torchft engine: time without a heartbeat after which a replica counts as dead. With the elastic engine:
+    the longest that a quorum still waits for a replica that is known dead. Within that limit it waits 20 ms for each
+    replica of the run, and at least 300 ms."""
 
     quorum_tick_ms: PositiveInt = 100
     """How often the Lighthouse checks whether a quorum is ready."""

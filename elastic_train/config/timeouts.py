@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from typing import NamedTuple
 
+from elastic_train.config.key_conditions import ALWAYS, HAS_MANAGER, REGISTERS, Condition
 from elastic_train.config.keys import Problem, keys, setting_text, value_of
 from elastic_train.config.schema import RunConfig
 
@@ -17,23 +18,32 @@ class TimeoutOrder(NamedTuple):
     shorter: str
     longer: str
     reason: str
+    when: Condition = ALWAYS
 
+
+_EVALUATES = Condition(
+    "evaluations",
+    ("validation.enable", "validation.holdout"),
+    lambda config, on_cpu: config.validation.enable or config.validation.holdout > 0,
+)
 
 ORDER: tuple[TimeoutOrder, ...] = (
     TimeoutOrder(
         "lighthouse.quorum_tick_ms",
         "lighthouse.heartbeat_timeout_ms",
-        "the Lighthouse must look more often than replicas may be silent",
+        "the Lighthouse must look several times before a heartbeat expires",
     ),
     TimeoutOrder(
         "lighthouse.heartbeat_timeout_ms",
         "lighthouse.join_timeout_ms",
         "a dead replica must be known as dead before a quorum stops waiting for it",
+        HAS_MANAGER,
     ),
     TimeoutOrder(
         "lighthouse.join_timeout_ms",
         "diloco.quorum_timeout_s",
         "a request for a quorum must outlast the wait for stragglers",
+        HAS_MANAGER,
     ),
     TimeoutOrder(
         "lighthouse.silence_timeout_s",
@@ -59,6 +69,13 @@ ORDER: tuple[TimeoutOrder, ...] = (
         "recovery.hang_timeout_s",
         "lighthouse.join_timeout_ms",
         "a replica that hangs but still sends heartbeats must be ended while a quorum waits for it",
+        HAS_MANAGER,
+    ),
+    TimeoutOrder(
+        "recovery.hang_timeout_s",
+        "diloco.quorum_timeout_s",
+        "a replica that hangs must be ended before the others give up waiting for it",
+        REGISTERS,
     ),
     TimeoutOrder(
         "recovery.hang_timeout_s",
@@ -85,12 +102,18 @@ ORDER: tuple[TimeoutOrder, ...] = (
         "recovery.hang_timeout_s",
         "a step must not count as hanging",
     ),
-)
-
-WITH_VALIDATION = TimeoutOrder(
-    "recovery.evaluate_hang_timeout_s",
-    "lighthouse.join_timeout_ms",
-    "a replica that hangs in an evaluation but still sends heartbeats must be ended while a quorum waits for it",
+    TimeoutOrder(
+        "recovery.evaluate_hang_timeout_s",
+        "lighthouse.join_timeout_ms",
+        "a replica that hangs in an evaluation but still sends heartbeats must be ended while a quorum waits for it",
+        HAS_MANAGER & _EVALUATES,
+    ),
+    TimeoutOrder(
+        "recovery.evaluate_hang_timeout_s",
+        "diloco.quorum_timeout_s",
+        "a replica that hangs in an evaluation must be ended before the others give up waiting for it",
+        REGISTERS & _EVALUATES,
+    ),
 )
 
 LONGEST_HOST_TIMEOUT_S = 28.0
@@ -115,7 +138,7 @@ def adapted_timeouts(config: RunConfig, chosen: Collection[str]) -> list[Adapted
     lowered: dict[str, str] = {}
     raised: dict[str, str] = {}
     for _ in order:
-        for shorter, longer, _why in order:
+        for shorter, longer, *_rest in order:
             if seconds[shorter] < seconds[longer]:
                 continue
             if (longer in chosen or longer in lowered) and shorter not in chosen and shorter not in raised:
@@ -124,7 +147,7 @@ def adapted_timeouts(config: RunConfig, chosen: Collection[str]) -> list[Adapted
             elif (shorter in chosen or shorter in raised) and longer not in chosen and longer not in lowered:
                 seconds[longer] = _rounded(longer, seconds[shorter] / _OF_THE_LONGER, math.ceil)
                 raised[longer] = f"it must be longer than {shorter}"
-    are_in_order = all(seconds[shorter] < seconds[longer] for shorter, longer, _ in order)
+    are_in_order = all(seconds[shorter] < seconds[longer] for shorter, longer, *_ in order)
     if not are_in_order or any(seconds[key] <= 0 for key in lowered):
         return []
     return [Adapted(key, _in_its_unit(key, seconds[key]), reason) for key, reason in (lowered | raised).items()]
@@ -133,7 +156,7 @@ def adapted_timeouts(config: RunConfig, chosen: Collection[str]) -> list[Adapted
 def timeout_problems(config: RunConfig) -> Iterator[Problem]:
     """Yield the timeouts that contradict each other."""
     setting = partial(setting_text, config)
-    for shorter, longer, reason in _order(config):
+    for shorter, longer, reason, _ in _order(config):
         if _seconds(config, shorter) >= _seconds(config, longer):
             yield Problem(
                 (shorter, longer),
@@ -149,7 +172,7 @@ def timeout_problems(config: RunConfig) -> Iterator[Problem]:
             "heartbeat is answered late must not end itself before its host counts as lost",
         )
     two_intervals = 2 * config.diloco.sync_every * config.debug.min_step_s
-    if config.lighthouse.join_timeout_ms / 1000 <= two_intervals:
+    if config.diloco.traits.has_manager and config.lighthouse.join_timeout_ms / 1000 <= two_intervals:
         yield Problem(
             ("lighthouse.join_timeout_ms", "debug.min_step_s", "diloco.sync_every"),
             f"{setting('lighthouse.join_timeout_ms')} must be longer than two intervals, which take at least "
@@ -163,7 +186,7 @@ def timeout_problems(config: RunConfig) -> Iterator[Problem]:
 
 
 def _order(config: RunConfig) -> tuple[TimeoutOrder, ...]:
-    return (*ORDER, WITH_VALIDATION) if config.validation.enable or config.validation.holdout else ORDER
+    return tuple(pair for pair in ORDER if pair.when.holds(config, False))
 
 
 def _seconds(config: RunConfig, key: str) -> float:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import PurePath
 
-from elastic_train.event_types import IMPORT_WAIT, PREEMPTED
+from elastic_train.event_types import IMPORT_WAIT, LINK_WAIT, PREEMPTED
 from elastic_train.events import Record
 from elastic_train.observe import headline, vocabulary
 from elastic_train.observe.terminal import printable
@@ -49,6 +49,7 @@ _AWAITED: Mapping[str, str] = {
     "the quorum": "the other replicas",
     "the commit": "the result of the sync",
     "the Lighthouse": "the sync coordinator",
+    LINK_WAIT: "a link to return",
 }
 """What a replica waits for, where the log has a term of the project."""
 
@@ -186,7 +187,7 @@ def training_figures(run_state: RunState) -> str:
 
 def origin(source: str, donors: Iterable[int]) -> str:
     """Describe where a state came from."""
-    return f"its host's memory, confirmed by {slots(donors)}" if source == "memory" else slots(donors)
+    return "its host's memory, confirmed by the sync coordinator" if source == "memory" else slots(donors)
 
 
 def replica_count(count: int) -> str:

@@ -112,10 +112,10 @@ def _listeners(config: RunConfig) -> Iterator[_Listener]:
             "peer_ckpt.advertise_host",
             config.peer_ckpt.advertise_host,
             "diloco.manager_port",
-            config.diloco.manager_port,
+            config.diloco.fixed_manager_port,
         )
     elif config.scheduler.is_on_this_machine:
-        yield _Listener(*controller, "diloco.manager_port", config.diloco.manager_port)
+        yield _Listener(*controller, "diloco.manager_port", config.diloco.fixed_manager_port)
     else:
         yield _Listener(*controller, "scheduler.port", 0 if kind == "ssh" else config.scheduler.port)
     # The registry listens there also beside an external Lighthouse.

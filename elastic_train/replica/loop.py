@@ -301,7 +301,7 @@ class TrainingLoop:
         except DrainNow:
             pass
         except (SyncFailed, ReplicaBroken) as error:
-            # An orphan may be left in doubt, as its peers end too.
+            # An orphan may get no result of its sync, as its peers and the registry end too.
             may_give_up = self.has_state and (isinstance(error, SyncFailed) or self.is_orphan)
             if not (may_give_up and self.context.config.diloco.traits.retries_syncs):
                 raise

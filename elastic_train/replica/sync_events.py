@@ -121,6 +121,8 @@ class SyncEvents:
 
     def on_link_broken(self, hosts: Mapping[int, str]) -> None:
         """Log that this replica sits out, as it has no link with these slots."""
+        # A wait for the quorum would hide the wait for the link, which follows.
+        self._waits.end()
         self.emit("link_broken", peers=list(hosts), peer_hosts=list(hosts.values()))
 
     def on_fenced(self, cause: str, outer_step: int, excess: Excess | None = None) -> None:

@@ -141,16 +141,18 @@ def _meaning(path: str, doc: str) -> str:
 
 
 def _timeouts() -> Iterator[str]:
-    rows = [(code(order.shorter), code(order.longer), order.reason) for order in timeouts.ORDER]
-    shorter, longer, reason = timeouts.WITH_VALIDATION
-    rows.append((code(shorter), code(longer), f"if the run evaluates: {reason}"))
+    rows = [
+        (code(shorter), code(longer), f"with {escaped(when.text)}: {reason}" if when.text else reason)
+        for shorter, longer, reason, when in timeouts.ORDER
+    ]
     yield "## Timeouts"
     yield "In each row the first timeout must be shorter than the second. If you set only one, the other is adjusted."
     yield table(("shorter", "longer", "why"), rows)
     yield paragraph(
         f"""`recovery.host_timeout_s` may be at most {timeouts.LONGEST_HOST_TIMEOUT_S:g}, and
-        `recovery.isolation_timeout_s` must be at least twice that timeout plus a second. `lighthouse.join_timeout_ms`
-        must cover two intervals. Their length is not known before the run, so check that yourself."""
+        `recovery.isolation_timeout_s` must be at least twice that timeout plus a second. With the torchft engine,
+        `lighthouse.join_timeout_ms` must cover two intervals. Their length is not known before the run, so check that
+        yourself."""
     )
 
 

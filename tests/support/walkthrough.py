@@ -27,6 +27,7 @@ SHOWN_FIELDS: dict[str, dict[str, Any]] = {
     "quorum_changed": {"quorum_id": 1, "participants": [0]},
     "sync_retried": {"outer_step": 1, "attempt": 2, "cause": "comm_error"},
     "doubt_settled": {"outer_step": 1, "outcome": "commit"},
+    "link_broken": {"peers": [1]},
     "fenced": {"cause": "diverged", "outer_step": 1},
     "loss_spiked": {"outer_step": 1, "inner_step": 20},
     "run_resumed": {"outer_step": 1, "evaluations": [{"outer_step": 0, "inner_step": 0, "loss": 8.0}]},

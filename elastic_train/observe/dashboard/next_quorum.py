@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from elastic_train.config import RunConfig
+from elastic_train.event_types import LINK_WAIT
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.observe import messages
 from elastic_train.observe.history import RunHistory
@@ -29,7 +30,7 @@ class QuorumStatus:
     replica: int
     part: Part
     """there: has finished its interval; trains: requests the quorum when its interval ends; joins: trains, and enters
-    any quorum that forms; missed: was in the last quorum and failed, so the others wait for its heartbeat timeout;
+    any quorum that forms; missed: was in the last quorum and failed, so the others may still wait for it;
     away: no replica waits for it; ended: no longer takes part.
     """
     text: str
@@ -79,7 +80,7 @@ def next_quorum(history: RunHistory, config: RunConfig | None, now: float | None
         where = "" if at_step is None else f" it comes at step {at_step}, and"
         text = f"Not yet:{where} {acting(training, 'trains', 'train')} towards it, the last at step {last}.{waiting}"
     else:
-        text = f"Not yet: {acting(missed, 'has', 'have')} failed, but its heartbeat may not have timed out.{waiting}"
+        text = f"Not yet: {acting(missed, 'has', 'have')} failed, but the sync may not know that yet.{waiting}"
     if coming and away:
         text += f" The sync does not wait for {messages.slots(away)}."
     return NextQuorum(ready=ready, text=text, at_step=at_step, replicas=statuses)
@@ -113,6 +114,8 @@ def _status(
         doing = "is starting" if is_first_start else _AWAY[view.state]
         text = f"waits for {messages.awaited_words(view.waits[0].what)}" if view.waits else doing
         return QuorumStatus(replica=slot, part="missed" if is_missed else "away", text=text, since=since)
+    if cut_off := next((wait for wait in view.waits if wait.what == LINK_WAIT), None):
+        return QuorumStatus(replica=slot, part="away", text=f"sits out: {cut_off.reason}", since=cut_off.since)
     if view.state is ReplicaState.JOINING:
         if view.step and view.incarnation:
             return QuorumStatus(replica=slot, part="joins", text=f"trains at step {view.step}, and joins")

@@ -8,7 +8,7 @@ Simplifications:
 - A heal takes as long with every method, although only DiLoCo's state has an outer momentum.
 - Evaluations and the copy for a checkpoint take no time, unless a measured input includes them.
 - No donor is too busy, only a death fails a sync, and the Lighthouse and the controller live.
-- Failures are independent, and there is no grace window.
+- Failures are independent. The grace window leaves out only replicas that have failed, and none that is slow.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import math
 import random
 from collections.abc import Generator, Iterator
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import simpy
@@ -39,7 +40,7 @@ from elastic_train.tools.planning.memory import pieces_of, share_of
 from elastic_train.tools.simulation.failure_rates import KINDS, FailureKind, SimulatedFailure
 from elastic_train.tools.simulation.inputs import Inputs
 from elastic_train.tools.simulation.outcome import Outcome
-from elastic_train.tools.simulation.replicas import FetchEnd, Members, Replica, is_complete
+from elastic_train.tools.simulation.replicas import FetchEnd, Members, Replica, is_complete, is_complete_by_registry
 
 _Steps = Generator[simpy.Event, Any, None]
 """A simpy process."""
@@ -98,6 +99,8 @@ class Cluster:
         self._rng = random.Random(f"{seed} cluster")
         self._tokens, self._passes = tokens_of_step(config), passes_of(config)
         self._pieces, self._sync_cost = pieces_of(config, share_of(config)), diloco_cost(config)
+        self._has_registry = config.relays_heartbeats and not schedule.is_lockstep
+        """Whether the registry tells the Lighthouse which replicas to wait for."""
         self._env = simpy.Environment()
         self._replicas = [Replica(slot=slot) for slot in range(config.orchestrator.replicas)]
         self._membership = Members(len(self._replicas))
@@ -262,15 +265,22 @@ class Cluster:
         return not self._member_failed.triggered
 
     def _wait_for_quorum(self) -> _Steps:
-        env, lighthouse = self._env, self._config.lighthouse
-        asked = env.now
-        while not is_complete(self._membership.quorum_view(env.now, asked), lighthouse):
-            changes_at = self._membership.changes_at(env.now, asked, lighthouse.join_timeout_ms / 1000)
+        env, lighthouse, membership = self._env, self._config.lighthouse, self._membership
+        if self._has_registry:
+            asked, timeout_s = env.now, self._config.diloco.grace_s or math.inf
+            is_over = partial(is_complete_by_registry, min_replicas=lighthouse.min_replicas, grace_s=timeout_s)
+        else:
+            asked, timeout_s = min([env.now, *membership.joiners.values()]), lighthouse.join_timeout_ms / 1000
+            is_over = partial(is_complete, lighthouse=lighthouse)
+        while not is_over(membership.quorum_view(env.now, asked)):
+            changes_at = membership.changes_at(env.now, asked + timeout_s)
             if changes_at is None:
                 yield self._changed
             else:
                 yield self._changed | env.timeout(max(changes_at - env.now, lighthouse.quorum_tick_ms / 1000))
-        self._membership.clear_missing()
+        membership.clear_missing()
+        if self._has_registry:
+            membership.clear_silent()
         if not self._schedule.is_lockstep:
             # A member's death fails only an exchange in progress. The others keep their training.
             self._member_failed = env.event()
@@ -382,10 +392,7 @@ class Cluster:
         self._failure_count += 1
         self._joiner_trained_s.pop(slot, None)
         replica.interrupt()
-        beats_s = self._config.lighthouse.heartbeat_timeout_ms / 1000 + (unnoticed_s if kind.beats else 0.0)
-        if kind.cause != "host_lost" and not self._schedule.is_lockstep:
-            beats_s = min(beats_s, unnoticed_s + self._config.known_death_ms / 1000)
-        membership.leave(env.now, replica, beats_until=env.now + beats_s)
+        membership.leave(env.now, replica, beats_until=env.now + self._beats_s(kind, unnoticed_s))
         replica.is_alive = False
         replica.recovery_process = env.process(self._recover(replica, kind, step, unnoticed_s))
         self._notify()
@@ -393,6 +400,15 @@ class Cluster:
             self._request_restore(
                 kind.cause, f"no replica holds the state any more, since replica {slot} failed ({kind.error})"
             )
+
+    def _beats_s(self, kind: FailureKind, unnoticed_s: float) -> float:
+        """Return how long after its failure a replica still has a valid heartbeat."""
+        config = self._config
+        if not self._has_registry:
+            return config.lighthouse.heartbeat_timeout_ms / 1000 + (unnoticed_s if kind.beats else 0.0)
+        # A lost host's replica is known dead only once its lease has expired.
+        lease_s = config.recovery.isolation_timeout_s if kind.cause == "host_lost" else 0.0
+        return max(unnoticed_s, lease_s) + config.known_death_ms / 1000
 
     def _has_state(self) -> bool:
         """Return whether a replica can act as donor."""

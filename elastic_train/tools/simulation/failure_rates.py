@@ -22,7 +22,7 @@ class FailureKind:
     timeout_key: str = ""
     """The `[recovery]` timeout that detects it; empty if it is detected like a dead process."""
     beats: bool = False
-    """Whether its heartbeats go on until it is noticed."""
+    """Whether the heartbeats of its own process go on until it is noticed."""
     keeps_standby: bool = True
     """Whether the replica's next incarnation finds the standby of this one."""
 

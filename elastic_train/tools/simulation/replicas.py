@@ -1,11 +1,12 @@
 """Simulated replicas, their membership, and the Lighthouse's quorum rules.
 
-The rules are those of `quorum_compute` in torchft's lighthouse.rs. Quorum and time accounting work on counts, so 16,384
-replicas cost as much as three.
+The rules are those of `quorum_compute` in torchft's lighthouse.rs, and of ``lighthouse/grace_window.py``. Quorum and
+time accounting work on counts, so 16,384 replicas cost as much as three.
 """
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -86,6 +87,14 @@ def is_complete(quorum_view: QuorumView, lighthouse: LighthouseConfig) -> bool:
     return quorum_view.asked == quorum_view.beating or 1000 * quorum_view.waited_s >= lighthouse.join_timeout_ms
 
 
+def is_complete_by_registry(quorum_view: QuorumView, min_replicas: int, grace_s: float) -> bool:
+    """As ``is_complete``, if the registry sends the heartbeats. ``grace_s`` is infinite without a window."""
+    if quorum_view.missing == 0:
+        return True
+    has_expired = quorum_view.waited_s >= grace_s and 2 * quorum_view.asked >= quorum_view.beating
+    return quorum_view.asked >= min_replicas and (quorum_view.asked == quorum_view.beating or has_expired)
+
+
 class Members:
     """The replicas of a run at one moment. Times are seconds on the simulation's clock, and never go back."""
 
@@ -153,24 +162,25 @@ class Members:
         """Stop waiting for dead members once a quorum has formed."""
         self._missing.clear()
 
+    def clear_silent(self) -> None:
+        """Stop counting the dead that a quorum has left out: the registry awaits none that lacks the last commit."""
+        self._silent.clear()
+
     def quorum_view(self, t: float, asked: float) -> QuorumView:
-        """Return the Lighthouse's view at `t`, if the members requested the quorum at `asked`."""
+        """Return the Lighthouse's view at `t`, if the wait began at `asked`."""
         self._silent = {slot: until for slot, until in self._silent.items() if until > t}
         have_asked = len(self.members) + len(self.joiners)
         return QuorumView(
             asked=have_asked,
             beating=have_asked + len(self._silent),
             missing=len(self._missing),
-            waited_s=t - self._first_asked(asked),
+            waited_s=t - asked,
         )
 
-    def changes_at(self, t: float, asked: float, join_timeout_s: float) -> float | None:
-        """Return the next heartbeat expiry or join timeout after `t`, or None."""
-        moments = [*self._silent.values(), self._first_asked(asked) + join_timeout_s]
-        return min((moment for moment in moments if moment > t), default=None)
-
-    def _first_asked(self, asked: float) -> float:
-        return min([asked, *self.joiners.values()])
+    def changes_at(self, t: float, waits_until: float) -> float | None:
+        """Return the next heartbeat expiry after `t`, or `waits_until` if that is earlier; None if neither comes."""
+        moments = [*self._silent.values(), waits_until]
+        return min((moment for moment in moments if t < moment < math.inf), default=None)
 
     def _count(self, t: float) -> None:
         if self.participants and self.participants[-1].t == t:

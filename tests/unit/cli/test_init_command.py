@@ -113,8 +113,8 @@ def test_a_cluster_may_have_files_that_this_machine_lacks(call, flags):
     assert "note: /no/data does not exist on this machine" in out
 
 
-@pytest.mark.parametrize(("replicas", "has_window"), [(2, False), (3, True)])
-def test_a_cluster_gets_a_grace_window_if_a_majority_can_leave_a_replica_out(call, replicas, has_window):
+@pytest.mark.parametrize(("replicas", "has_window"), [(1, False), (2, True), (3, True)])
+def test_a_cluster_of_several_replicas_gets_a_grace_window(call, replicas, has_window):
     assert call("init", "--data", "/no/data", "--scheduler", "slurm", "--replicas", replicas)[0] == 0
     assert (written_config().diloco.grace_s is not None) == has_window
 

@@ -25,11 +25,11 @@ CONTRADICTIONS = {
         "lighthouse.quorum_tick_ms = 5000 must be shorter than lighthouse.heartbeat_timeout_ms = 5000: ",
     ),
     "heartbeat and join": (
-        {"lighthouse.heartbeat_timeout_ms": "600000", "lighthouse.join_timeout_ms": "600000"},
+        TORCHFT | {"lighthouse.heartbeat_timeout_ms": "600000", "lighthouse.join_timeout_ms": "600000"},
         "lighthouse.heartbeat_timeout_ms = 600000 must be shorter than lighthouse.join_timeout_ms = 600000: ",
     ),
     "join and quorum": (
-        {"lighthouse.join_timeout_ms": "3600000", "diloco.quorum_timeout_s": "3600"},
+        TORCHFT | {"lighthouse.join_timeout_ms": "3600000", "diloco.quorum_timeout_s": "3600"},
         "lighthouse.join_timeout_ms = 3600000 must be shorter than diloco.quorum_timeout_s = 3600.0: ",
     ),
     "connect and quorum": (
@@ -45,15 +45,24 @@ CONTRADICTIONS = {
         "recovery.hang_timeout_s = 100.0 must be shorter than comm.train_timeout_seconds = 100: ",
     ),
     "hang and join": (
-        {"recovery.hang_timeout_s": "90", "lighthouse.join_timeout_ms": "90000"},
+        TORCHFT | {"recovery.hang_timeout_s": "90", "lighthouse.join_timeout_ms": "90000"},
         "recovery.hang_timeout_s = 90.0 must be shorter than lighthouse.join_timeout_ms = 90000: ",
     ),
     "hang and first step": (
         {"recovery.hang_timeout_s": "90", "recovery.first_step_hang_timeout_s": "90"},
         "recovery.hang_timeout_s = 90.0 must be shorter than recovery.first_step_hang_timeout_s = 90.0: ",
     ),
+    "hang and quorum": (
+        {"recovery.hang_timeout_s": "90", "diloco.quorum_timeout_s": "90"},
+        "recovery.hang_timeout_s = 90.0 must be shorter than diloco.quorum_timeout_s = 90.0: ",
+    ),
+    "evaluation and quorum": (
+        {"validation.enable": "true", "recovery.evaluate_hang_timeout_s": "600", "diloco.quorum_timeout_s": "600"},
+        "recovery.evaluate_hang_timeout_s = 600.0 must be shorter than diloco.quorum_timeout_s = 600.0: ",
+    ),
     "evaluation and join": (
-        {
+        TORCHFT
+        | {
             "validation.enable": "true",
             "recovery.evaluate_hang_timeout_s": "600",
             "lighthouse.join_timeout_ms": "600000",
@@ -73,7 +82,7 @@ CONTRADICTIONS = {
         "debug.min_step_s = 90.0 must be shorter than recovery.hang_timeout_s = 90.0: ",
     ),
     "join and intervals": (
-        {"debug.min_step_s": "15"},
+        TORCHFT | {"debug.min_step_s": "15"},
         "lighthouse.join_timeout_ms = 600000 must be longer than two intervals, which take at least 600 s",
     ),
     "backoff": (
@@ -151,11 +160,11 @@ CONTRADICTIONS = {
         "lighthouse.min_replicas = 3 is more than orchestrator.replicas = 2",
     ),
     "manager port": (
-        {"diloco.manager_port": "29512"},
+        TORCHFT | {"diloco.manager_port": "29512"},
         "diloco.manager_port = 29512 can serve only one replica on a machine",
     ),
     "manager port on a shared host": (
-        {"diloco.manager_port": "29512", "scheduler.kind": "ssh", "scheduler.hosts": '["a"]'},
+        TORCHFT | {"diloco.manager_port": "29512", "scheduler.kind": "ssh", "scheduler.hosts": '["a"]'},
         "diloco.manager_port = 29512 can serve only one replica on a machine",
     ),
     "host and isolation": (
@@ -457,7 +466,7 @@ POSSIBLE = [
     {"diloco.sync_every": "500", "training.steps": "100"},
     {"diloco.outer_momentum": "0", "diloco.outer_nesterov": "false"},
     {"orchestrator.replicas": "8", "orchestrator.procs_per_replica": "8"},
-    {"orchestrator.replicas": "1", "diloco.manager_port": "29512"},
+    TORCHFT | {"orchestrator.replicas": "1", "diloco.manager_port": "29512"},
     {
         "orchestrator.procs_per_replica": "16",
         "parallelism.tensor_parallel_degree": "2",
@@ -484,7 +493,7 @@ POSSIBLE = [
             {"recovery.hang_timeout_s": 13.5, "recovery.silence_timeout_s": 12.1, "diloco.timeout_s": 12.1},
         ),
         ({"diloco.timeout_s": "500"}, {"recovery.hang_timeout_s": 555.6, "comm.train_timeout_seconds": 618}),
-        ({"lighthouse.join_timeout_ms": "3600000"}, {"diloco.quorum_timeout_s": 4000.0}),
+        ({"diloco.quorum_timeout_s": "80"}, {"recovery.hang_timeout_s": 72.0}),
         ({"lighthouse.heartbeat_timeout_ms": "50"}, {"lighthouse.quorum_tick_ms": 45}),
     ],
 )
@@ -494,6 +503,28 @@ def test_timeouts_at_their_defaults_give_way_to_one_that_is_set(flags, others):
     assert sorted(note.partition(" = ")[0] for note in loaded.notes) == sorted(others)
     (set_key,) = flags
     assert any(note.endswith(f"er than {set_key}") for note in loaded.notes)
+
+
+def test_a_long_join_timeout_raises_the_quorum_timeout_only_with_the_torchft_engine():
+    flags = {"lighthouse.join_timeout_ms": "3600000"}
+    assert [load(flags=engine | flags).config.diloco.quorum_timeout_s for engine in (TORCHFT, {})] == [4000, 3600]
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "others"),
+    [
+        ("lighthouse.join_timeout_ms", "1000", {"lighthouse.heartbeat_timeout_ms": "2000"}),
+        ("lighthouse.join_timeout_ms", "1000", {"recovery.hang_timeout_s": "80"}),
+        ("lighthouse.join_timeout_ms", "200000", {"debug.min_step_s": "15"}),
+        ("lighthouse.join_timeout_ms", "3600000", {"diloco.quorum_timeout_s": "600"}),
+        ("diloco.manager_port", "29512", {}),
+    ],
+)
+def test_a_key_that_the_torchft_engine_refuses_is_only_noted_with_the_default_engine(key, value, others):
+    flags = {key: value, **others}
+    assert key in refusal(flags=TORCHFT | flags)
+    (note,) = load(flags=flags).notes
+    assert note.startswith(f'set, but not in force: {key} (only with diloco.engine = "torchft"')
 
 
 def test_a_timeout_that_is_set_never_gives_way():

@@ -288,7 +288,12 @@ def test_checkpoints_that_are_set_up_but_not_enabled_are_noted(file, line):
         ("recovery.backoff_initial_s = 60", "recovery.backoff_max_s", 60),
         ("recovery.backoff_max_s = 0", "recovery.backoff_initial_s", 0),
         ("recovery.host_timeout_s = 20", "recovery.isolation_timeout_s", 41),
-        ("validation.enable = true\nlighthouse.join_timeout_ms = 200_000", "recovery.evaluate_hang_timeout_s", 180),
+        ("validation.enable = true\ndiloco.quorum_timeout_s = 200", "recovery.evaluate_hang_timeout_s", 180),
+        (
+            'validation.enable = true\ndiloco.engine = "torchft"\nlighthouse.join_timeout_ms = 200_000',
+            "recovery.evaluate_hang_timeout_s",
+            180,
+        ),
         (
             'scheduler = {kind = "kubernetes", kubernetes.image = "i"}\nrecovery.preemption_grace_s = 99.5',
             "scheduler.kubernetes.termination_grace_s",

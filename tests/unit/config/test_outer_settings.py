@@ -158,8 +158,9 @@ def test_diloco_after_a_run_of_gradients_gets_chosen_settings_and_keeps_beta2(em
 
 
 def test_keys_of_diloco_are_noted_and_torchfts_engine_is_refused_with_gradients(empty):
-    of_diloco = {"diloco.fragments": "2", "diloco.grace_s": "1", "diloco.compression": "int8"}
-    notes = " ".join(load_config(empty, run() | GRADIENTS | of_diloco, {}).notes)
+    of_diloco = {"diloco.fragments": "2", "diloco.compression": "int8"}
+    notes = " ".join(load_config(empty, run() | GRADIENTS | of_diloco | {"diloco.grace_s": "1"}, {}).notes)
+    assert "diloco.grace_s" not in notes
     assert all(key in notes for key in of_diloco)
     with pytest.raises(ConfigError, match="runs DiLoCo only"):
         load_config(empty, GRADIENTS | {"diloco.engine": "torchft"}, {})

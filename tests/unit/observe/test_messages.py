@@ -58,12 +58,17 @@ def test_amounts_are_readable(count: int, text: str) -> None:
         (
             "doubt_settled",
             {"outer_step": 5, "outcome": "commit", "duration_s": 0.25},
-            "replica 2 missed the result of a sync; the others report after 0.25 s that it succeeded",
+            "replica 2 missed the result of a sync, and has learned after 0.25 s that it succeeded",
         ),
         (
             "doubt_settled",
             {"outer_step": 5, "outcome": "abort"},
-            "replica 2 missed the result of a sync; the others report that it failed",
+            "replica 2 missed the result of a sync, and has learned that it failed",
+        ),
+        (
+            "link_broken",
+            {"peers": [0, 1, 3], "peer_hosts": ["a", "a", ""]},
+            "replica 2 has no link with replicas 0, 1 and 3 on a, and sits out until that is back",
         ),
         (
             "caught_up",
@@ -120,7 +125,7 @@ def test_a_replica_that_goes_back_to_its_own_commit_is_not_its_own_donor() -> No
     assert messages.event_message(back, run_state) == (
         "replica 1 got no state from a peer, and goes on from its own last sync"
     )
-    assert "confirmed by replica 0" in str(messages.event_message(back | {"donors": [0]}, run_state))
+    assert "confirmed by the sync coordinator" in str(messages.event_message(back | {"donors": [0]}, run_state))
     assert [(recovery.source, recovery.donors) for recovery in run_state.recoveries] == [("peers", (0,))]
 
 

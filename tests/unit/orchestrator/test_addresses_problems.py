@@ -28,9 +28,14 @@ def config(tmp_path):
 def test_port_in_use_is_reported_with_its_key(config, key):
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
-        (problem,) = address_problems(config({key: str(port)}))
+        (problem,) = address_problems(config({key: str(port), "diloco.engine": "torchft"}))
     assert problem.startswith(f"{key} = {port} cannot be used on 127.0.0.1 (Address already in use)")
-    assert address_problems(config({key: str(port)})) == []
+    assert address_problems(config({key: str(port), "diloco.engine": "torchft"})) == []
+
+
+def test_the_default_engine_does_not_need_the_managers_port(config):
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        assert address_problems(config({"diloco.manager_port": str(server.getsockname()[1])})) == []
 
 
 @pytest.mark.parametrize(

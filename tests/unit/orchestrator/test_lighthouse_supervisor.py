@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from elastic_train.config import EnvironmentProblem, LighthouseConfig, RecoveryConfig, RunConfig
-from elastic_train.lighthouse.actor import Listening, Ports, ServerProcess
+from elastic_train.lighthouse.actor import GateRequest, Listening, Ports, ServerProcess
 from elastic_train.lighthouse.gate import MOST_STRANGERS
-from elastic_train.lighthouse.members import Membership
-from elastic_train.lighthouse.registry import RegistryServer
+from elastic_train.lighthouse.members import Member, RegistryStart
+from elastic_train.lighthouse.registry import Registry, RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.orchestrator import lighthouse_supervisor
 from elastic_train.orchestrator.lighthouse_supervisor import LighthouseSupervisor
@@ -31,19 +31,20 @@ WAIT_S = 30.0
 class FakeProcess:
     """Stands in for ``LighthouseProcess``. Its registry is real."""
 
-    def __init__(self, scene: "LighthouseScene", number: int) -> None:
+    def __init__(self, scene: "LighthouseScene", number: int, on_request: Callable[[GateRequest], None]) -> None:
         self._scene = scene
+        self.on_request = on_request
         self.number = number
         self.registry: RegistryServer | None = None
         self.over: asyncio.Future[ProcessEnd] = asyncio.get_running_loop().create_future()
         self.killed = self.stopped = False
         self.starved_s = 0.0
 
-    async def start(self, ports: Ports, membership: Membership) -> Listening:
-        self._scene.started.append((ports, membership))
+    async def start(self, ports: Ports, start: RegistryStart) -> Listening:
+        self._scene.started.append((ports, start))
         if self.number in self._scene.fails:
             raise EnvironmentProblem("it cannot listen")
-        self.registry = RegistryServer(HOST, ports.registry, self._scene.run.token, membership=membership)
+        self.registry = RegistryServer(HOST, ports.registry, self._scene.run.token, registry=Registry(start=start))
         self._scene.answers = True
         lighthouse = f"http://{HOST}:{ports.lighthouse}"
         return Listening(
@@ -83,14 +84,15 @@ class LighthouseScene(Scene):
             config=RunConfig(lighthouse=LighthouseConfig(host=HOST, **settings), recovery=recovery),
             clock=self.clock,
         )
-        self.started: list[tuple[Ports, Membership]] = []
+        self.started: list[tuple[Ports, RegistryStart]] = []
         self.processes: list[FakeProcess] = []
         self.fails: set[int] = set()
         self.answers = True
-        self.supervisor = LighthouseSupervisor(self.run)
+        self.kills: list[Member] = []
+        self.supervisor = LighthouseSupervisor(self.run, self.kills.append)
 
-    def make_process(self, run: object, host: object, number: int, *_: object) -> FakeProcess:
-        self.processes.append(FakeProcess(self, number))
+    def make_process(self, run: object, host: object, number: int, token: str, on_request: Any) -> FakeProcess:
+        self.processes.append(FakeProcess(self, number, on_request))
         return self.processes[-1]
 
     @contextlib.asynccontextmanager
@@ -178,12 +180,44 @@ def test_restarted_registry_keeps_its_membership(make_scene: MakeScene) -> None:
             known = replica.fetch_membership()
             scene.processes[0].end(KILLED)
             await until(has_started(scene, 2))
-            assert scene.started[1][1] == known
+            assert scene.started[1][1].membership == known
             assert known.retired == (3, 1)
             newcomer = RegistryClient(scene.run.registry, scene.run.token)
             assert newcomer.fetch_membership() == known
             assert newcomer.membership.is_dead(1, 2)
             assert not newcomer.membership.is_dead(0, 4)
+
+    asyncio.run(scenario(make_scene()))
+
+
+def test_a_restarted_registry_gets_the_ready_incarnations_and_counts_failed_starts_too(make_scene: MakeScene) -> None:
+    async def scenario(scene: LighthouseScene) -> None:
+        scene.fails = {1}
+        async with scene.supervise():
+            scene.run.ready_incarnations.update({0: 4, 2: 0})
+            scene.processes[0].end(KILLED)
+            await until(has_started(scene, 2))
+            scene.run.ready_incarnations[2] = 1
+            scene.processes[2].end(KILLED)
+            await until(has_started(scene, 3))
+        assert [(start.restarts, start.replicas) for _, start in scene.started] == [
+            (0, ()),
+            (1, (Member(0, 4), Member(2, 0))),
+            (2, (Member(0, 4), Member(2, 0))),
+            (3, (Member(0, 4), Member(2, 1))),
+        ]
+
+    asyncio.run(scenario(make_scene()))
+
+
+def test_the_gate_passes_on_a_kill_and_a_stranger(make_scene: MakeScene) -> None:
+    async def scenario(scene: LighthouseScene) -> None:
+        async with scene.supervise():
+            scene.processes[0].on_request(Member(1, 3))
+            scene.processes[0].on_request("192.0.2.1")
+        assert scene.kills == [Member(1, 3)]
+        assert len(scene.events("note")) == 1
+        assert "192.0.2.1" in scene.notes
 
     asyncio.run(scenario(make_scene()))
 

@@ -1,8 +1,9 @@
-"""How the manager answers a drain request, and how it ends a run."""
+"""How the manager answers a request for a drain or a kill, and how it ends a run."""
 
 import asyncio
 import dataclasses
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -10,6 +11,8 @@ import pytest
 from elastic_train.config import RunConfig
 from elastic_train.events import read_all
 from elastic_train.lifecycle import ReplicaLifecycle, ReplicaState, Trigger
+from elastic_train.lighthouse.members import Member
+from elastic_train.orchestrator.actor_group import ReplicaActorGroup
 from elastic_train.orchestrator.manager import OrchestrationManager
 from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals
 from elastic_train.orchestrator.slot import SlotEnd
@@ -62,6 +65,30 @@ def test_drain_request_for_a_missing_or_healing_replica_is_refused(
     reply, events = request_drain(tmp_path, replica, state)
     assert reply == {"ok": False, "text": text}
     assert "drain_started" not in [event["event"] for event in events]
+
+
+def test_a_kill_from_the_page_goes_to_the_first_host_of_that_replica_only(tmp_path: Path) -> None:
+    calls: list[tuple[str, int]] = []
+
+    def make_handle(host: str) -> Any:
+        async def call(endpoint: str, number: int) -> None:
+            calls.append((endpoint, number))
+
+        return SimpleNamespace(actor=SimpleNamespace(kill=f"kill on {host}"), call_with_timeout=call)
+
+    async def scenario() -> None:
+        manager = OrchestrationManager(context_in(tmp_path), "run")
+        for slot in manager._slots:
+            group = slot._hosts.actor_group = ReplicaActorGroup.__new__(ReplicaActorGroup)
+            group._handles = [make_handle(f"host {index} of replica {slot.slot}") for index in range(2)]
+        manager._lighthouse._on_request(Member(1, 3))
+        await asyncio.gather(*manager._background)
+
+    play(scenario)
+    assert calls == [("kill on host 0 of replica 1", 3)]
+    assert [event["text"] for event in read_all(tmp_path / "events.jsonl")] == [
+        "replica 1 is killed, as requested on the sync coordinator's page"
+    ]
 
 
 def test_draining_replica_may_finish_after_the_first_has(tmp_path: Path) -> None:

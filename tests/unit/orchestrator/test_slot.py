@@ -46,6 +46,23 @@ def test_drained_replica_has_not_finished_even_if_its_events_are_unreadable(
     play(scenario)
 
 
+def test_an_incarnation_counts_as_ready_for_the_registry_before_it_trains(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        scene = SlotScene(tmp_path)
+        ready_at_training, train = [], scene.actors.train
+
+        def record(*arguments: Any, **settings: Any) -> Any:
+            ready_at_training.append(dict(scene.run.ready_incarnations))
+            return train(*arguments, **settings)
+
+        scene.actors.train = record  # type: ignore[method-assign]
+        await scene.start_training()
+        await scene.restart()
+        assert ready_at_training == [{0: 0}, {0: 1}]
+
+    play(scenario)
+
+
 @pytest.mark.parametrize("draining", [False, True])
 def test_replica_that_reaches_the_last_step_has_finished_even_during_a_drain(tmp_path: Path, draining: bool) -> None:
     async def scenario() -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+import signal
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -48,6 +49,19 @@ def test_requests_end_with_a_rank_that_dies_before_it_answers(name: str, argumen
         reply = asyncio.run(asyncio.wait_for(request(actor, argument), END_S))
 
     assert reply is (None if name == "make_up_evaluation" else answers)
+
+
+@pytest.mark.parametrize(("number", "status"), [(3, -signal.SIGKILL), (2, 0), (4, 0)])
+def test_a_kill_ends_only_the_first_rank_of_that_incarnation(number: int, status: int) -> None:
+    with running("input()") as first, running("input()") as second:
+        procs = SimpleNamespace(process_ids=[ProcessId.of(psutil.Process(rank.pid)) for rank in (first, second)])
+        actor = SimpleNamespace(_supervisor=SimpleNamespace(procs=procs, incarnation=SimpleNamespace(number=3)))
+
+        asyncio.run(inspect.unwrap(ReplicaActor.kill._method)(actor, number))
+
+        for rank in (first, second):
+            rank.communicate("\n", timeout=END_S)
+        assert (first.returncode, second.returncode) == (status, 0)
 
 
 def test_a_host_without_a_fork_server_has_no_compile_archives(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -23,7 +23,7 @@ from elastic_train.system_calls import memfd_create
 from scripts.testbed.simulated_device.machine import SimulatedMachine
 from scripts.testbed.simulated_device.runtime import copied_bytes
 from tests.support.checkpointed_replicas import RecordedWriter, make_replica
-from tests.support.healing import DONOR, SCHEDULE, TIMEOUT_S, FakePeers, HealEvents
+from tests.support.healing import DONOR, SCHEDULE, FakePeers, HealEvents, commit_at, healer_connections
 from tests.support.replica_groups import Alone, group_of_one
 
 WIDTH = 100_000
@@ -62,7 +62,7 @@ class Rank:
         )
 
     def commit(self) -> None:
-        self.publisher.publish(self.committed_state.header(1))
+        self.publisher.publish(self.committed_state.header(commit_at(1)))
         self.publisher.wait_until_published()
 
     def on_fault_point(self, point: str) -> None: ...
@@ -94,21 +94,14 @@ def heal_from_memory(anchor_device: str) -> Copied:
     pages = os.fstat(file).st_blocks
     rank, peers = Rank(file, anchor_device, seed=1), FakePeers()
     offer = DonorOffer(outer_step=1, state_hash=before.committed_state.state_hash, donors=((DONOR, 0),))
-    peers.offers[offer], peers.now[DONOR, 0] = AssertionError("nothing is fetched"), (1, offer.state_hash)
-    parts: dict[str, Any] = {
-        "peers": peers,
-        "peer_endpoint": SimpleNamespace(),
-        "hooks": rank,
-        "sync_events": HealEvents(),
-    }
+    peers.offers[offer] = AssertionError("nothing is fetched")
+    hooks: Any = rank
     healer = Healer(
-        replica_group=Alone(),
+        healer_connections(Alone(), peers, HealEvents(), previous_snapshot=rank.memory.previous_snapshot),
         committed_state=rank.committed_state,
         interval=Interval(SCHEDULE),
         publisher=rank.publisher,
-        timeout_s=TIMEOUT_S,
-        previous_snapshot=rank.memory.previous_snapshot,
-        **parts,
+        hooks=hooks,
     )
 
     with copied_bytes() as copied:

@@ -9,7 +9,7 @@ import torch
 from elastic_train.diloco.common.recent_syncs import LossSpike
 from elastic_train.diloco.common.reports import Excess
 from elastic_train.diloco.engine import StateSource, Sync, SyncKind
-from elastic_train.event_types import EVENTS
+from elastic_train.event_types import EVENTS, LINK_WAIT
 from elastic_train.events import EventWriter
 from elastic_train.replica.sync_events import SyncEvents
 from elastic_train.tensors.hashes import combine_hashes
@@ -100,6 +100,10 @@ WRITTEN: dict[str, tuple[Act, list[dict[str, Any]]]] = {
     "doubt": (
         lambda sync_events: sync_events.on_doubt_resolved(5, "commit", 0.25),
         [{"event": "doubt_settled", "outer_step": 5, "outcome": "commit", "duration_s": 0.25}],
+    ),
+    "link broken": (
+        lambda sync_events: sync_events.on_link_broken({0: "a", 3: "b"}),
+        [{"event": "link_broken", "peers": [0, 3], "peer_hosts": ["a", "b"]}],
     ),
     "fenced": (
         lambda sync_events: sync_events.on_fenced("non_finite", 5),
@@ -323,3 +327,16 @@ def test_unknown_figures_of_a_sync_are_not_logged(tmp_path: Path) -> None:
     book.sync_events.on_committed(Sync(kind=SyncKind.COMMITTED, outer_step=1), step=8, anchor_hash="ab")
 
     assert book.events()[0].keys() & {"loss", "grad_norm"} == set()
+
+
+def test_the_wait_for_a_broken_link_replaces_that_for_the_quorum(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("elastic_train.replica.health.wait_log._LOG_AFTER_S", 0.0)
+    monkeypatch.setattr("elastic_train.replica.health.wait_log.WaitLog._poll_forever", lambda self: None)
+    book = Book(tmp_path)
+    book.sync_events.on_wait("the quorum", lambda: "a replica is silent")
+    book.sync_events.on_link_broken({0: "a"})
+    book.sync_events.on_wait(LINK_WAIT, lambda: "it has no link")
+    book.sync_events._waits.poll()
+    assert [(event["what"], event["reason"]) for event in book.events()[1:]] == [(LINK_WAIT, "it has no link")]

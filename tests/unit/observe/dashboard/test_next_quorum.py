@@ -6,6 +6,8 @@ from pathlib import Path
 import pytest
 
 from elastic_train.config import RunConfig
+from elastic_train.event_types import LINK_WAIT
+from elastic_train.observe import messages
 from elastic_train.observe.dashboard.next_quorum import NextQuorum, next_quorum
 from elastic_train.observe.history import RunHistory
 from tests.support import walkthrough
@@ -38,7 +40,7 @@ def at(run_dir: Path, seconds: float, *, at_the_end: tuple[int, ...] = (), least
         (
             8.25,
             (1, 2),
-            "Not yet: replica 0 has failed, but its heartbeat may not have timed out. Replicas 1 and 2 wait.",
+            "Not yet: replica 0 has failed, but the sync may not know that yet. Replicas 1 and 2 wait.",
         ),
         (
             11.2,
@@ -69,6 +71,16 @@ def test_replica_status_has_its_activity_and_start_time(run_dir: Path) -> None:
     away, waits, _ = at(run_dir, 11.2, at_the_end=(1,)).replicas
     assert (away.part, away.text) == ("away", "is fetching state")
     assert (waits.part, waits.since) == ("there", START + 11.2)
+
+
+def test_no_quorum_waits_for_a_replica_with_a_broken_link(run_dir: Path) -> None:
+    reason = "it has no link with replicas 0, 1"
+    history = RunHistory.of(walkthrough.write(run_dir, upto=7.5))
+    history.run_state.apply(walkthrough.event(7.5, "wait_started", 2, what=LINK_WAIT, reason=reason))
+    quorum = next_quorum(history, CONFIG, START + 7.5)
+    assert (quorum.replicas[2].part, quorum.replicas[2].text) == ("away", f"sits out: {reason}")
+    assert quorum.text.endswith("The sync does not wait for replica 2.")
+    assert messages.waits(history.run_state, None) == [f"replica 2 waits for a link to return: {reason}"]
 
 
 @pytest.mark.parametrize(

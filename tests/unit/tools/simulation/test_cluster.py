@@ -2,7 +2,7 @@ import random
 
 import pytest
 
-from elastic_train.config import CheckpointConfig, LighthouseConfig, RecoveryConfig
+from elastic_train.config import CheckpointConfig, DilocoConfig, LighthouseConfig, RecoveryConfig
 from elastic_train.tools.simulation.failure_rates import SimulatedFailure
 from tests.support.simulated import DILOCO, LOCKSTEP, config, simulated
 
@@ -94,6 +94,13 @@ def test_crash_loop_within_the_restart_budget_retires_no_replica():
     run = simulated(failures, of=config(recovery=recovery), hours=1)
     assert run.retired == 0
     assert run.participants[-1][1] == 4
+
+
+@pytest.mark.parametrize(("grace_s", "waited_s"), [(None, 25.3 - 1), (2.0, 2.0)])
+def test_syncs_wait_for_a_lost_host_until_its_lease_expires_or_for_one_grace_window(grace_s, waited_s):
+    of = config(diloco=DilocoConfig(grace_s=grace_s))
+    run = simulated([SimulatedFailure(t=19, replica=1, kind="host")], of=of, steps=40)
+    assert run.seconds == pytest.approx(10 + 40 + waited_s, abs=0.2)
 
 
 def test_a_lost_host_is_replaced():

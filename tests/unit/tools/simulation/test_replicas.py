@@ -1,7 +1,9 @@
+import math
+
 import pytest
 
 from elastic_train.config import LighthouseConfig
-from elastic_train.tools.simulation.replicas import QuorumView, is_complete
+from elastic_train.tools.simulation.replicas import QuorumView, is_complete, is_complete_by_registry
 
 LIGHTHOUSE = LighthouseConfig(min_replicas=2, join_timeout_ms=60_000, heartbeat_timeout_ms=5000)
 
@@ -25,3 +27,19 @@ LIGHTHOUSE = LighthouseConfig(min_replicas=2, join_timeout_ms=60_000, heartbeat_
 def test_quorum_completes_by_the_rules_of_the_lighthouse(asked, beating, missing, waited_s, complete):
     quorum_view = QuorumView(asked=asked, beating=beating, missing=missing, waited_s=waited_s)
     assert is_complete(quorum_view, LIGHTHOUSE) is complete
+
+
+@pytest.mark.parametrize(
+    ("asked", "beating", "waited_s", "grace_s", "complete"),
+    [
+        pytest.param(3, 4, 1e9, math.inf, False, id="without a window, one that is not known dead is waited for"),
+        pytest.param(3, 3, 0.0, math.inf, True, id="until it is"),
+        pytest.param(2, 4, 4.9, 5.0, False, id="the window is not over"),
+        pytest.param(2, 4, 5.0, 5.0, True, id="half have waited for it"),
+        pytest.param(2, 5, 5.0, 5.0, False, id="fewer than half"),
+        pytest.param(1, 2, 5.0, 5.0, False, id="fewer than min_replicas"),
+    ],
+)
+def test_quorum_completes_by_the_rules_of_the_registry(asked, beating, waited_s, grace_s, complete):
+    quorum_view = QuorumView(asked=asked, beating=beating, missing=1, waited_s=waited_s)
+    assert is_complete_by_registry(quorum_view, min_replicas=2, grace_s=grace_s) is complete
