@@ -11,10 +11,12 @@ from dataclasses import replace
 from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any, TypeVar
+from urllib.parse import urlsplit
 
 import pytest
 import torch
 from torch import nn
+from torch.distributed import TCPStore
 
 from elastic_train.config import DilocoConfig
 from elastic_train.diloco.common.commit import HeldCommit
@@ -117,7 +119,9 @@ class Replica:
         replica_group: ReplicaGroup | None = None,
         *,
         is_joiner: bool = False,
+        store: TCPStore | None = None,
     ) -> None:
+        """The ranks of one replica share a ``replica_group`` and a ``store``."""
         self.slot = slot
         self.parameters = [nn.Parameter(torch.arange(float(size))) for size in SIZES[: config.fragments]]
         self.moment = torch.full((2,), float(slot))
@@ -139,11 +143,13 @@ class Replica:
                 address="", member=member, token=TOKEN, connect_timeout_s=TIMEOUT_S, sends_heartbeats=False
             ),
             replica_group=replica_group,
-            store=open_store(HOST),
+            store=store or open_store(HOST),
             group=self.group,
             is_dead=lambda *other: client.membership.is_dead(*other),  # noqa: PLW0108
         )
-        self.quorum_request._client = self._lighthouse = lighthouse
+        self._lighthouse = lighthouse
+        if replica_group.rank == 0:
+            self.quorum_request._client = lighthouse
         hooks: Any = self
         sync_events: Any = self.sync_events
         self.connections = Connections(
@@ -309,6 +315,14 @@ class World:
             slot, self.lighthouse, self.registry.url, self.config, self.steps, 1, is_joiner=True
         )
         return self.replicas[slot]
+
+    def restart_registry(self) -> None:
+        """Replace the registry by one that knows only what the controller tells it."""
+        port, membership = urlsplit(self.registry.url).port or 0, self.registry.registry.membership
+        self.registry.close()
+        members = tuple(replica.connections.settings.member for replica in self.replicas)
+        start = RegistryStart(restarts=1, membership=membership, replicas=members)
+        self.registry = RegistryServer(HOST, port, TOKEN, registry=Registry(start=start))
 
     def each(self, act: Callable[[Replica], T], among: Sequence[Replica] | None = None) -> list[T]:
         """Have replicas act at the same time; their results, or the first failure."""

@@ -111,13 +111,17 @@ class GradientReplica(Replica):
     def is_draining(self) -> bool:
         return False
 
+    def run_step(self) -> None:
+        before = len(self.trained)
+        self.engine.run_step(list)
+        self.engine.step_ended(Trained(tokens=(len(self.trained) - before) * SHAPE.pass_tokens, seconds=0.0))
+
     def until_step(self, step: int) -> list[Sync]:
         """Train as the loop does, and return the commits."""
         engine, commits = self.engine, []
         while engine.outer_step < step:
             if not engine.due:
-                engine.run_step(list)
-                engine.step_ended(Trained(tokens=0, seconds=0.0))
+                self.run_step()
             if (sync := engine.sync()).committed:
                 self.advance_data(sync.progress)
                 commits.append(sync)

@@ -55,6 +55,9 @@ class Together(ReplicaGroup):
     def broadcast(self, values: Sequence[int]) -> Broadcast:
         return Broadcast(torch.tensor(self.gather(values)[0], dtype=torch.int64), None)
 
+    def barrier(self) -> None:
+        self._here.wait(TIMEOUT_S)
+
 
 def together(ranks: int) -> list[ReplicaGroup]:
     """The groups of all ranks of one replica."""

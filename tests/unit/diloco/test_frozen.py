@@ -139,8 +139,6 @@ def test_a_replica_with_other_frozen_weights_is_left_out_and_gets_its_peers(kind
 def test_updates_that_were_trained_on_other_frozen_weights_are_not_carried_over() -> None:
     with world(2, replica_class=OtherInSlot1) as run:
         first, late = run.replicas
-        # So that the first does not wait for it.
-        late.connections.endpoint.leave()
         run.lighthouse.expect(0)
         first.until_committed()
         descend(late.model, 1, 0)

@@ -72,7 +72,8 @@ def test_after_the_last_outer_step_there_is_nothing_to_leave_out() -> None:
 
 
 def test_a_smaller_quota_skips_nominal_steps_for_one_interval(interval: Interval) -> None:
-    interval.begin(1, 2)
+    interval.begin(1)
+    interval.end_after(2)
 
     walked = []
     while not interval.full:
@@ -84,8 +85,8 @@ def test_a_smaller_quota_skips_nominal_steps_for_one_interval(interval: Interval
     assert interval.quota == 4
 
 
-def test_at_the_end_of_the_run_there_is_nothing_to_train_whatever_the_pace(interval: Interval) -> None:
-    interval.begin(5, 7)
+def test_at_the_end_of_the_run_there_is_nothing_to_train(interval: Interval) -> None:
+    interval.begin(5)
 
     assert (interval.quota, interval.full) == (0, True)
     assert interval.next_step == 20

@@ -18,6 +18,7 @@ from elastic_train.diloco.updates.attempt import AttemptRunner
 from elastic_train.diloco.updates.contribution import Contribution, StoredGradient
 from elastic_train.diloco.updates.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.updates.outer_state import FlatFragment, flatten, split
+from elastic_train.lighthouse.members import Member
 from tests.support.peer_groups import CPU, members
 from tests.support.reports import REPORT
 from tests.support.sync_fakes import FakeRequest
@@ -85,13 +86,13 @@ def test_a_buffer_is_hashed_rewound_and_taken_from_a_peer() -> None:
 def test_buffers_become_their_exact_weighted_mean(compression: Literal["none", "int4"], tokens: Sequence[int]) -> None:
     moves = torch.tensor([[1.0, -3.0, 5.0], [2.0, 0.0, -7.0], [11.0, 1.0, 0.0]])[: len(tokens)] / 1024
     mean = torch.tensor(tokens) / sum(tokens) @ moves
-    replica_ids = tuple(f"replica_{slot}:x" for slot in range(len(tokens)))
+    quorum_members = tuple(Member(slot, 0) for slot in range(len(tokens)))
 
     def two_syncs(rank: int) -> tuple[list[float], float]:
         layer, peer_group = Layer(), joined.peer_groups[rank]
         fragment = flat(layer)
         runner = AttemptRunner(
-            request=FakeRequest(Quorum(key=1, number=1, replica_ids=replica_ids, rank=rank)),
+            request=FakeRequest(Quorum(key=1, number=1, members=quorum_members, rank=rank)),
             numbering=QuorumNumbering(),
             peer_group=peer_group,
             reducer=Reducer(peer_group, make_codec(compression)),
@@ -100,7 +101,6 @@ def test_buffers_become_their_exact_weighted_mean(compression: Literal["none", "
             weighting="tokens",
             bucket_bytes=16,
             on_fault_point=lambda point: None,
-            guard=lambda reports: None,
             on_quorum=lambda number, reports: None,
         )
         report = dataclasses.replace(REPORT, slot=rank, weight_tokens=tokens[rank])

@@ -8,6 +8,7 @@ from torch import nn
 
 from elastic_train.diloco.gradients.donor import PieceDonor
 from elastic_train.diloco.gradients.model_state import WHOLE, ModelState, Piece
+from elastic_train.lighthouse.members import CommitId
 
 TIMEOUT_S = 30.0
 
@@ -21,14 +22,14 @@ def test_a_copy_is_made_on_request_shared_by_joiners_and_outlasts_its_step():
     copies = []
     donor, state = make_donor(copies.append)
     for outer_step in range(5):
-        donor.offer(outer_step)
+        donor.offer(CommitId(outer_step))
     assert not copies
     weights = state.weights()["0"].clone()
 
     snapshot = donor.make_snapshot(4, WHOLE.section, "1.1", 0.0)
     donor.withdraw()
     state.weights()["0"].add_(1)
-    donor.offer(5)
+    donor.offer(CommitId(5))
 
     assert donor.make_snapshot(4, WHOLE.section, "2.1", 0.0) is snapshot
     assert torch.equal(snapshot.sections[WHOLE.section]["0"], weights)
@@ -37,7 +38,7 @@ def test_a_copy_is_made_on_request_shared_by_joiners_and_outlasts_its_step():
 
 def test_a_state_that_is_gone_changing_or_not_there_yet_is_refused():
     donor, _ = make_donor()
-    donor.offer(4)
+    donor.offer(CommitId(4))
     assert [donor.make_snapshot(step, WHOLE.section, "1.1", 0.0) for step in (3, 5)] == [None, None]
     assert donor.make_snapshot(4, "outer", "1.1", 0.0) is None
     donor.withdraw()
@@ -46,14 +47,14 @@ def test_a_state_that_is_gone_changing_or_not_there_yet_is_refused():
 
 def test_a_copy_is_freed_at_the_joiners_next_request_or_its_silence():
     donor, _ = make_donor(idle_s=0.0)
-    donor.offer(1)
+    donor.offer(CommitId(1))
     first, second = Piece(0, 1).section, Piece(1, 2).section
     donor.make_snapshot(1, first, "1.1", 0.0)
     donor.make_snapshot(1, second, "1.1", 0.0)
     donor.withdraw()
     assert [donor.make_snapshot(1, section, "1.1", 0.0) is None for section in (first, second)] == [True, False]
 
-    donor.offer(2)
+    donor.offer(CommitId(2))
     assert donor.make_snapshot(1, second, "1.1", 0.0) is None
 
 
@@ -68,7 +69,7 @@ def test_the_optimizer_waits_for_a_running_copy():
     donor, _ = make_donor(copy_slowly)
     with ThreadPoolExecutor(2) as pool:
         snapshot = pool.submit(donor.make_snapshot, 1, WHOLE.section, "1.1", TIMEOUT_S)
-        donor.offer(1)
+        donor.offer(CommitId(1))
         assert copying.wait(TIMEOUT_S)
         withdrawn = pool.submit(lambda: (donor.withdraw(), order.append("withdrawn")))
         threading.Timer(0.1, may_end.set).start()

@@ -10,6 +10,8 @@ from torch import nn
 
 from elastic_train.diloco.engine import Diverged
 from elastic_train.diloco.frozen import FrozenParameters
+from elastic_train.lighthouse.members import CommitId
+from tests.support.elastic_world import World
 from tests.support.gradient_world import MAX_NORM, SHAPE, GradientReplica, gradient_world, make_model, sample
 from tests.support.waiting import wait_until
 
@@ -37,6 +39,21 @@ def check_against_one_process(replica: GradientReplica, slots_of_steps: Iterable
         torch.testing.assert_close(replica.optimizer.state[own], moments, rtol=1e-4, atol=1e-7)
 
 
+def rejoin(run: World, joiner: GradientReplica, steps: int) -> None:
+    """Let replica 1 join the two others, and all train until that step."""
+    run.lighthouse.expect(*ALL)
+
+    def go_on(replica: GradientReplica) -> None:
+        if replica is joiner:
+            replica.engine.join()
+            replica.engine.settled()
+        else:
+            wait_until(lambda: replica.connections.peers.awaits_quorum_outside([(0, 0), (2, 0)]))
+        replica.until_step(steps)
+
+    run.each(go_on)
+
+
 class WithFrozen(GradientReplica):
     freezes = True
 
@@ -61,18 +78,7 @@ def test_a_run_with_a_death_and_a_return_equals_one_process_without_faults(kind:
         commits, _ = run.each(lambda replica: replica.until_step(4), survivors)
 
         assert [sync.participants for sync in commits] == [(0, 2)] * 2
-        joiner = run.restart(1)
-        run.lighthouse.expect(*ALL)
-
-        def go_on(replica: GradientReplica) -> None:
-            if replica is joiner:
-                replica.engine.join()
-                replica.engine.settled()
-            else:
-                wait_until(lambda: replica.connections.peers.awaits_quorum_outside([(0, 0), (2, 0)]))
-            replica.until_step(steps)
-
-        run.each(go_on)
+        rejoin(run, joiner := run.restart(1), steps)
 
         assert len({replica.anchor_hash() for replica in run.replicas}) == 1
         for replica in run.replicas:
@@ -83,6 +89,40 @@ def test_a_run_with_a_death_and_a_return_equals_one_process_without_faults(kind:
         # Each trained parameter comes with two moments and its count of steps.
         trained = sum(3 * each.nbytes + 4 for each in joiner.model.parameters() if each.requires_grad)
         assert sum(fetched.values()) == trained + joiner.model[0].weight.nbytes * (kind is LosingFrozen)
+
+
+def test_a_joiner_fetches_the_whole_state_again_if_the_registry_refuses_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    steps = 16
+    with gradient_world(steps) as run:
+        run.each(lambda replica: replica.until_step(2))
+        run.kill(1)
+        run.each(lambda replica: replica.until_step(3), run.replicas[::2])
+        joiner, asked = run.restart(1), []
+        confirm = joiner.connections.committer.confirm
+
+        def refuse_once(commit: CommitId) -> bool:
+            asked.append(commit)
+            if len(asked) > 1:
+                return confirm(commit)
+            for parameter in joiner.model.parameters():
+                parameter.data += 1
+            return False
+
+        monkeypatch.setattr(joiner.connections.committer, "confirm", refuse_once)
+
+        rejoin(run, joiner, steps)
+
+        assert len(asked) == 2
+        assert [call[3] for call in joiner.sync_events.of("on_heal_finished")] == [asked[1].outer_step]
+        assert not joiner.sync_events.of("on_fenced")
+        check_against_one_process(joiner, [ALL] * steps)
+
+
+def test_a_replica_is_deserted_only_outside_a_standing_quorum() -> None:
+    with gradient_world(4) as run:
+        assert run.replicas[0].engine.is_deserted
+        run.each(lambda replica: replica.until_step(1))
+        assert not run.replicas[0].engine.is_deserted
 
 
 def test_a_lone_replica_whose_frozen_weights_have_changed_fails_at_its_next_check() -> None:

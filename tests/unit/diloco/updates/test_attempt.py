@@ -12,16 +12,17 @@ from torch import nn
 from elastic_train.diloco.common.attempt import AttemptResult
 from elastic_train.diloco.common.peer_collectives import PeerGroup
 from elastic_train.diloco.common.quorum import Quorum, QuorumFailed, QuorumNumbering
-from elastic_train.diloco.common.quorum_guard import LiveMemberMissing
 from elastic_train.diloco.common.reduce import ErrorFeedback, Reducer
 from elastic_train.diloco.common.reports import MemberReport, MemberStatus
 from elastic_train.diloco.compress import make_codec
 from elastic_train.diloco.engine import IncompatibleReplica
 from elastic_train.diloco.updates.attempt import AttemptRunner, BackgroundAttempt, NonFiniteMean
 from elastic_train.diloco.updates.contribution import Contribution
+from elastic_train.diloco.updates.interval_length import EmptyInterval
 from elastic_train.diloco.updates.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.updates.outer_state import FlatFragment, flatten
 from elastic_train.exchange.communicator import ExchangeError
+from elastic_train.lighthouse.members import Member as Incarnation
 from tests.support.peer_groups import CPU, Members, members
 from tests.support.reports import NEWEST, REPORT
 from tests.support.sync_fakes import FakeRequest
@@ -60,11 +61,11 @@ class Member:
         self.progress = torch.full((2, 4), 10**rank, dtype=torch.int64)
         self.points: list[str] = []
         self.quorums: list[tuple[int, list[int]]] = []
-        self.guard: Callable[[list[MemberReport]], None] = lambda reports: None
+        self.refuses = False
         self.on_fault_point: Callable[[str], None] = self.points.append
         self.numbering = QuorumNumbering()
-        names = tuple(f"replica_{i}:x" for i in range(peer_group.world))
-        self.quorum = Quorum(key=0xAB, number=3, replica_ids=names, rank=rank)
+        incarnations = tuple(Incarnation(slot, 0) for slot in range(peer_group.world))
+        self.quorum = Quorum(key=0xAB, number=3, members=incarnations, rank=rank)
         self.quorum_request = FakeRequest(self.quorum)
         self.gave_up = False
         self._abort, peer_group.abort = peer_group.abort, self._give_up  # type: ignore[method-assign]
@@ -79,8 +80,7 @@ class Member:
             weighting=weighting,
             bucket_bytes=BUCKET_BYTES,
             on_fault_point=self._pass,
-            guard=self._check,
-            on_quorum=lambda number, reports: self.quorums.append((number, [report.slot for report in reports])),
+            on_quorum=self._on_quorum,
         )
 
     def _give_up(self) -> None:
@@ -90,8 +90,10 @@ class Member:
     def _pass(self, point: str) -> None:
         self.on_fault_point(point)
 
-    def _check(self, attempt: AttemptResult) -> None:
-        self.guard(attempt.reports)
+    def _on_quorum(self, number: int, reports: Sequence[MemberReport]) -> None:
+        if self.refuses:
+            raise EmptyInterval
+        self.quorums.append((number, [report.slot for report in reports]))
 
     @property
     def fragment(self) -> int:
@@ -344,6 +346,12 @@ def test_a_member_that_has_diverged_is_not_in_the_average(three: Members) -> Non
     check_left_out(World(three, {1: {"state_hash": 2}}), 1, MemberStatus.DIVERGED)
 
 
+def test_the_state_of_a_member_that_has_committed_wins_against_more_copies_of_another(three: Members) -> None:
+    attempts = World(three, {2: {"state_hash": 2, "has_committed": True}}).run()
+
+    assert [attempt.status for attempt in attempts] == [MemberStatus.DIVERGED] * 2 + [MemberStatus.OK]
+
+
 def test_if_no_member_is_finite_there_is_no_candidate(pair: Members) -> None:
     world = World(pair, {rank: {"finite": False} for rank in range(2)})
 
@@ -385,16 +393,12 @@ def test_a_member_with_another_config_raises_and_its_peers_name_it(
     assert [member.points for member in world.members] == [[]] * size
 
 
-@pytest.mark.parametrize("guarded", [{0}, {0, 1}])
-def test_an_attempt_refused_by_the_guard_changes_no_state(guarded: set[int]) -> None:
-    def refuse(reports: list[MemberReport]) -> None:
-        assert [report.slot for report in reports] == [0, 1]
-        raise LiveMemberMissing("replica 2 lives on")
-
+@pytest.mark.parametrize("refusing", [{0}, {0, 1}])
+def test_an_attempt_that_is_refused_after_the_reports_changes_no_state(refusing: set[int]) -> None:
     with members(2) as joined:
         world = World(joined)
-        for rank in guarded:
-            world.members[rank].guard = refuse
+        for rank in refusing:
+            world.members[rank].refuses = True
         before = [(member.state_hashes(), member.candidates()) for member in world.members]
 
         attempts = world.run()
@@ -402,7 +406,7 @@ def test_an_attempt_refused_by_the_guard_changes_no_state(guarded: set[int]) -> 
         assert all(member.gave_up for member in world.members)
 
     for rank, attempt in enumerate(attempts):
-        assert isinstance(attempt.error, LiveMemberMissing if rank in guarded else ExchangeError)
+        assert isinstance(attempt.error, EmptyInterval if rank in refusing else ExchangeError)
         assert not attempt.complete
         assert attempt.candidate_hash == 0
         assert attempt.quorum == world.members[rank].quorum

@@ -9,13 +9,14 @@ from torch import nn
 
 from elastic_train.diloco.common.quorum import Quorum
 from elastic_train.diloco.replica_group import ReplicaGroup
-from elastic_train.diloco.updates.committed_state import CommitId, CommittedState, contradicts
+from elastic_train.diloco.updates.committed_state import CommittedState, contradicts
 from elastic_train.diloco.updates.outer_state import flatten
 from elastic_train.diloco.updates.snapshot_publisher import OUTER
-from elastic_train.lighthouse.members import Member
+from elastic_train.lighthouse.members import CommitId, Member
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.tensors.hashes import combine
 from elastic_train.tensors.shards import StateMismatch
+from tests.support.healing import commit_at
 from tests.support.replica_groups import Alone, on_each_rank, together
 
 MEMBERS = [Member(0, 3), Member(2, 0)]
@@ -34,7 +35,9 @@ def commit(committed_state: CommittedState, outer_step: int, fragment: int, valu
     candidate.momentum.fill_(-value)
     candidate_hash = candidate.hash()
     state_hash = combine([committed_state.rank_hash_with(fragment, candidate_hash)])
-    committed_state.commit(outer_step, fragment, candidate_hash=candidate_hash, state_hash=state_hash, members=MEMBERS)
+    committed_state.commit(
+        commit_at(outer_step), fragment, candidate_hash=candidate_hash, state_hash=state_hash, members=MEMBERS
+    )
     return state_hash
 
 
@@ -44,7 +47,7 @@ def shown(committed_state: CommittedState, outer_step: int, **header: Any) -> Sn
     for index, fragment in enumerate(committed_state.fragments):
         outer[f"{index}.anchor"] = fragment.committed.anchor.clone()
         outer[f"{index}.momentum"] = fragment.committed.momentum.clone()
-    return Snapshot({**committed_state.header(outer_step), **header}, {OUTER: outer})
+    return Snapshot({**committed_state.header(commit_at(outer_step)), **header}, {OUTER: outer})
 
 
 def test_all_replicas_begin_with_the_same_hash() -> None:
@@ -89,24 +92,28 @@ def test_a_commit_gives_the_predicted_rank_hash(fragment: int) -> None:
     foreseen = committed_state.rank_hash_with(fragment, committed_state.fragments[fragment].candidate.hash())
 
     committed_state.commit(
-        4, fragment, candidate_hash=committed_state.fragments[fragment].candidate.hash(), state_hash=-9, members=MEMBERS
+        commit_at(4),
+        fragment,
+        candidate_hash=committed_state.fragments[fragment].candidate.hash(),
+        state_hash=-9,
+        members=MEMBERS,
     )
 
     assert committed_state.rank_hash == foreseen
     assert set(committed_state.fragments[fragment].committed.anchor.tolist()) == {5.0}
     assert committed_state.fragments[1 - fragment].committed is other
-    history = {0: CommitId(4, -9), 2: CommitId(4, -9)}
+    history = {0: commit_at(4), 2: commit_at(4)}
     assert (committed_state.state_hash, committed_state.history, committed_state.members) == (-9, history, MEMBERS)
     assert committed_state.is_sound()
 
 
 def test_the_last_commit_of_each_slot_is_remembered_however_old() -> None:
     committed_state = committed_state_of(3, 2)
-    committed_state.commit(1, 0, candidate_hash=0, state_hash=-9, members=[Member(5, 0)])
+    committed_state.commit(commit_at(1), 0, candidate_hash=0, state_hash=-9, members=[Member(5, 0)])
 
     hashes = {step: commit(committed_state, step, step % 2, float(step)) for step in range(2, 13)}
 
-    assert committed_state.history == {0: CommitId(12, hashes[12]), 2: CommitId(12, hashes[12]), 5: CommitId(1, -9)}
+    assert committed_state.history == {0: commit_at(12), 2: commit_at(12), 5: commit_at(1)}
     assert len(set(hashes.values())) == 11
 
 
@@ -118,13 +125,13 @@ def test_the_last_commit_of_each_slot_is_remembered_however_old() -> None:
         pytest.param("2b 2b", "3c 4d", False, id="a commit that it has missed"),
         pytest.param("2b 2b", "2b 2b 3c", False, id="a joiner went on"),
         pytest.param("2b 1a", "1a 4d", True, id="its own commit is missing"),
-        pytest.param("2b 2b", "2x 4d", True, id="another hash"),
+        pytest.param("2b 2b", "2x 4d", True, id="another quorum"),
         pytest.param("2b 2b 1a", "3c 3c 2x", True, id="a third slot made another commit"),
         pytest.param("2b", "3c 1x", True, id="an earlier commit that it never had"),
     ],
 )
 def test_a_history_contradicts_a_later_one_that_does_not_descend_from_it(own: str, later: str, expected: bool) -> None:
-    """Each slot has an outer step and a letter for its hash."""
+    """Each slot has an outer step and a letter for its quorum."""
     history, later_history = (
         {slot: CommitId(int(step), ord(letter)) for slot, (step, letter) in enumerate(text.split())}
         for text in (own, later)
@@ -163,7 +170,7 @@ def test_a_candidate_that_is_being_computed_is_no_damage() -> None:
 
 def test_an_adopted_state_brings_its_hashes_history_and_members() -> None:
     donor, joiner = committed_state_of(3, 2), committed_state_of(3, 2, first=50.0)
-    donor.numbering.record(Quorum(key=1, number=6, replica_ids=("a", "b"), rank=0))
+    donor.numbering.record(Quorum(key=1, number=6, members=tuple(MEMBERS), rank=0))
     donor.numbering.agree([40])
     for step in range(1, 4):
         commit(donor, step, step % 2, float(step))
@@ -174,8 +181,8 @@ def test_an_adopted_state_brings_its_hashes_history_and_members() -> None:
     assert (joiner.rank_hash, joiner.state_hash) == (donor.rank_hash, donor.state_hash)
     assert joiner.is_sound()
     assert (joiner.history, joiner.members) == (donor.history, MEMBERS)
-    assert joiner.numbering.to_list() == donor.numbering.to_list() == [40, 6, 1]
-    assert json.loads(json.dumps(joiner.header(3))) == json.loads(json.dumps(donor.header(3)))
+    assert joiner.numbering.to_list() == donor.numbering.to_list() == [40, 6, hash(tuple(MEMBERS))]
+    assert json.loads(json.dumps(joiner.header(commit_at(3)))) == json.loads(json.dumps(donor.header(commit_at(3))))
     # And both go on alike.
     assert [commit(committed_state, 4, 0, 4.5) for committed_state in (donor, joiner)] == [donor.state_hash] * 2
     assert joiner.history == donor.history
@@ -185,11 +192,12 @@ def test_the_header_names_the_state_and_its_outer_step() -> None:
     committed_state = committed_state_of(3)
     state_hash = commit(committed_state, 1, 0, 2.0)
 
-    assert json.loads(json.dumps(committed_state.header(1))) == {
+    assert json.loads(json.dumps(committed_state.header(commit_at(1)))) == {
         "outer_step": 1,
+        "commit": [1, 1001],
         "rank_hash": committed_state.rank_hash,
         "state_hash": state_hash,
-        "history": {"0": [1, state_hash], "2": [1, state_hash]},
+        "history": {"0": [1, 1001], "2": [1, 1001]},
         "members": [[0, 3], [2, 0]],
         "quorum_count": [0, 0, 0],
         "recent": [],
@@ -229,9 +237,12 @@ def test_a_staged_snapshot_has_the_rank_hash_of_its_header() -> None:
 @pytest.mark.parametrize("sizes", [(4, 2), (3, 1)])
 def test_a_state_of_other_sizes_is_refused(sizes: tuple[int, int]) -> None:
     committed_state = committed_state_of(3, 2)
-    before = [fragment.committed.hash() for fragment in committed_state.fragments], committed_state.header(0)
+    before = [fragment.committed.hash() for fragment in committed_state.fragments], committed_state.header(commit_at(0))
 
     with pytest.raises(StateMismatch):
         committed_state.stage(shown(committed_state_of(*sizes), 3))
 
-    assert ([fragment.committed.hash() for fragment in committed_state.fragments], committed_state.header(0)) == before
+    assert (
+        [fragment.committed.hash() for fragment in committed_state.fragments],
+        committed_state.header(commit_at(0)),
+    ) == before

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
 from unittest import mock
@@ -13,7 +12,6 @@ import torch
 
 from elastic_train.config import DilocoConfig
 from elastic_train.diloco.common.peers import Peers
-from elastic_train.diloco.common.quorum import Quorum
 from elastic_train.diloco.engine import Sync, SyncFailed, SyncKind
 from elastic_train.diloco.updates.outer_state import FlatFragment
 from tests.support.elastic_world import (
@@ -27,18 +25,19 @@ from tests.support.elastic_world import (
 from tests.support.waiting import wait_until
 
 
-def test_a_group_that_has_waited_for_long_is_set_up_anew(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_group_is_kept_unless_it_has_waited_for_long(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("elastic_train.exchange.reconfigurable_group._MOST_CHECKS", 0)
     with world(2) as run:
         waiting, slow = run.replicas
-        rebuilds: list[bool] = []
-        monkeypatch.setattr(waiting.quorum_request, "rebuild_group", lambda *, broken: rebuilds.append(broken))
-        slow.strike = lambda point: point == "vote" and wait_until(lambda: waiting.group.is_worn)
+        monkeypatch.setattr(waiting.group, "configure", configure := mock.Mock(wraps=waiting.group.configure))
+        slow.strike = lambda point: point == "quorum" and wait_until(lambda: waiting.group.is_worn)
         run.interval()
         monkeypatch.setattr("elastic_train.exchange.reconfigurable_group._MOST_CHECKS", 10**9)
         slow.strike = lambda point: None
         run.interval()
-    assert rebuilds == [True, False]
+        assert configure.call_count == 2
+        run.interval()
+        assert configure.call_count == 2
 
 
 def test_replicas_commit_the_mean_of_what_they_learned_by_their_tokens() -> None:
@@ -162,14 +161,14 @@ def test_a_slot_retires_once_all_members_know_of_it(monkeypatch: pytest.MonkeyPa
 def test_a_run_goes_on_to_its_end_and_leaves_the_membership() -> None:
     with world(2, steps=5) as run:
         kinds = [[sync.kind for sync in run.interval()] for _ in range(2)]
-        assert not run.replicas[0].quorum_request.left
+        assert run.replicas[0].connections.is_member
         for replica in run.replicas:
             replica.train(1.0, steps=1)
         run.each(Replica.sync)
 
         assert kinds == [[SyncKind.COMMITTED] * 2] * 2
         assert [replica.engine.outer_step for replica in run.replicas] == [3, 3]
-        assert [replica.quorum_request.left for replica in run.replicas] == [True, True]
+        assert [replica.connections.is_member for replica in run.replicas] == [False, False]
         assert len({replica.anchor_hash() for replica in run.replicas}) == 1
 
 
@@ -204,6 +203,7 @@ def test_the_optimizer_and_the_attempt_wait_for_the_stored_pseudo_gradient(monke
         replica.train(1.0, steps=2)
         step = trainer.submit(replica.train, 50.0, steps=1)
         try:
+            wait_until(lambda: replica.quorum_request.is_answered)
             assert not wait([step], timeout=0.3).done, "the optimizer did not wait"
             assert replica.quorum_request.is_answered, "the attempt took its quorum without waiting"
         finally:
@@ -267,8 +267,8 @@ def test_a_replica_that_fails_again_and_again_gives_up() -> None:
 def test_replicas_give_up_in_turn_also_if_they_get_no_group(monkeypatch: pytest.MonkeyPatch) -> None:
     with world(2) as run:
         for replica in run.replicas:
-            monkeypatch.setattr(replica.quorum_request, "send", lambda outer_step: None)
-            monkeypatch.setattr(replica.quorum_request, "take", mock.Mock(side_effect=OSError("no route")))
+            run.lighthouse.expect(replica.slot)
+            monkeypatch.setattr(replica.group, "configure", mock.Mock(side_effect=OSError("no route")))
             replica.train(1.0)
 
             with pytest.raises(SyncFailed, match=f"{2 + replica.slot} tries at sync 1 failed"):
@@ -303,27 +303,24 @@ def test_a_live_peer_is_waited_for_without_new_quorums(intervals_before: int, co
         first.train(1.0)
         second.train(1.0)
         first.sync_events.calls.clear()
-        run.lighthouse.expect(0)
 
         def sync(replica: Replica) -> Sync:
             if replica is second:
                 _, _, explain = wait_until(lambda: first.sync_events.of("on_wait")[2:])[0]
-                assert explain() == "replica 1 has not reached the sync"
-                run.lighthouse.expect(0, 1)
+                wait_until(lambda: explain() == "replica 1 has not reached the sync")
             return replica.sync()
 
         syncs = run.each(sync)
 
         assert [sync.participants for sync in syncs] == [(0, 1)] * 2
-        assert first.sync_events.of("on_retry", "on_quorum") == [("on_quorum", intervals_before + 2, [0, 1])]
+        assert first.sync_events.of("on_retry", "on_quorum") == [("on_quorum", intervals_before + 1, [0, 1])]
         assert first.anchor_hash() == second.anchor_hash()
 
 
 def test_the_wait_for_a_live_peer_times_out() -> None:
     with world(2, replace(CONFIG, quorum_timeout_s=0.1)) as run:
-        run.lighthouse.expect(0)
         run.replicas[0].train(1.0)
-        with pytest.raises(SyncFailed, match="did not reach this one"):
+        with pytest.raises(SyncFailed, match=r"did not meet within diloco\.quorum_timeout_s"):
             run.replicas[0].sync()
 
 
@@ -334,7 +331,7 @@ def test_a_peer_that_has_left_is_not_waited_for_and_still_gives_its_state() -> N
         second.engine.leave()
         run.lighthouse.expect(0)
         late = run.add()
-        assert second.quorum_request.left
+        assert not second.connections.is_member
 
         late.engine.join()
         assert late.anchor_hash() == second.anchor_hash()
@@ -350,8 +347,6 @@ def test_a_commit_of_a_peer_that_has_left_is_not_made_again() -> None:
         run.interval()
         gone, behind = run.replicas
         run.lighthouse.expect(0)
-        # As a peer that it is right to leave behind, for the sake of the test.
-        gone.engine._committed_state.members = [(0, 0)]
         gone.train(1.0)
         gone.sync()
         gone.engine.leave()
@@ -381,42 +376,3 @@ def test_replicas_of_different_speed_get_intervals_of_the_same_time() -> None:
             steps.append(done)
 
         assert steps == [8, 4]
-
-
-@pytest.mark.parametrize("config", [CONFIG, pytest.param(GRACE, marks=pytest.mark.slow)], ids=["plain", "grace"])
-def test_stopped_attempts_that_outlast_the_join_timeout_do_not_go_on_for_ever(
-    config: DilocoConfig, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    join_timeout_s, asked_at = 0.3, {}
-    with world(3, config) as run:
-        # The first sync has no majority that could commit by itself.
-        if config.grace_s is None:
-            run.interval()
-        lighthouse, ask, take = run.lighthouse, run.lighthouse.ask, run.lighthouse.take
-
-        def ask_as_torchft(slot: int) -> None:
-            with lighthouse._changed:
-                asked_at[slot] = time.monotonic()
-                waiting = lighthouse._asked | {slot}
-                if len(waiting) > 1 and asked_at[slot] - min(map(asked_at.get, waiting)) > join_timeout_s:
-                    lighthouse.expect(*waiting)
-                ask(slot)
-                lighthouse.expect(0, 1, 2)
-
-        def set_up_slowly(slot: int) -> Quorum:
-            threading.Event().wait(2 * join_timeout_s)
-            return take(slot)
-
-        monkeypatch.setattr(lighthouse, "take", set_up_slowly)
-        # The first quorum lacks a member.
-        lighthouse.expect(0, 1)
-        early, late = run.replicas[:2], run.replicas[2]
-        for replica in run.replicas:
-            replica.train(1.0)
-        syncs = [run._pool.submit(replica.sync) for replica in early]
-        wait_until(lambda: lighthouse._quorum)
-        lighthouse.expect(0, 1, 2)
-        monkeypatch.setattr(lighthouse, "ask", ask_as_torchft)
-
-        assert late.sync().participants == (0, 1, 2)
-        assert all(sync.result().committed for sync in syncs)

@@ -5,17 +5,16 @@ from __future__ import annotations
 import math
 import threading
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 import torch
 
 from elastic_train.config import DilocoConfig
 from elastic_train.diloco.common import heals
-from elastic_train.diloco.common.peers import Peers
-from elastic_train.diloco.common.quorum_guard import MemberGuard
 from elastic_train.diloco.common.recent_syncs import LossSpike
 from elastic_train.diloco.engine import NonFinite, NoPeerState, Outlier, Sync, SyncKind
-from elastic_train.diloco.updates.committed_state import CommitId
+from elastic_train.lighthouse.members import CommitId
 from tests.support.elastic_world import (
     CONFIG,
     TIMEOUT_S,
@@ -105,45 +104,37 @@ def test_a_replica_with_non_finite_parameters_heals_in_place() -> None:
         assert broken.moment[0] in (0.0, 2.0)
 
 
-@pytest.mark.parametrize("own_commits", [1, 2])
-def test_a_replica_on_another_branch_is_fenced_and_takes_its_donors_data_positions(
-    own_commits: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """With one commit it is behind and tries to catch up. With two it meets the other branch in a quorum."""
+@pytest.mark.parametrize("is_behind", [False, True])
+def test_a_replica_on_another_branch_is_fenced_and_takes_its_donors_data_positions(is_behind: bool) -> None:
+    """The commit log rules that out, so the test alters the replica's record of its last commit."""
     with world(3) as run:
         run.interval()
         *majority, stray = run.replicas
-        with monkeypatch.context() as broken:
-            broken.setattr(MemberGuard, "check", lambda *_: None)
-            broken.setattr(Peers, "find_newest", lambda *_: None)
-            broken.setattr(Peers, "find_donors", lambda *_: None)
-            for branch, commits in (([stray], own_commits), (majority, 2)):
-                run.lighthouse.expect(*(replica.slot for replica in branch))
-                for _ in range(commits):
-                    run.each(lambda replica: replica.until_committed(replica.slot + 1.0), branch)
-        assert stray.position == [1, 1, 1 + own_commits]
-
-        meeting = run.replicas if own_commits == 2 else [stray]
-        run.lighthouse.expect(0, 1, 2)
-        for replica in meeting:
-            replica.train(1.0)
-        healed = run.each(Replica.sync, meeting)[-1]
+        stray.engine._committed_state.history[2] = CommitId(1, 77)
+        stray.engine._committed_state.state_hash ^= 1
+        stray.position[2] += 5
+        stray.train(1.0)
+        if is_behind:
+            run.lighthouse.expect(0, 1)
+            run.each(Replica.until_committed, majority)
+            healed = stray.sync()
+        else:
+            for replica in majority:
+                replica.train(1.0)
+            healed = run.each(Replica.sync)[-1]
 
         assert healed.kind is SyncKind.HEALED
-        assert stray.sync_events.of("on_fenced", "on_caught_up") == [("on_fenced", "split", 1 + own_commits, None)]
+        assert stray.sync_events.of("on_fenced", "on_caught_up") == [("on_fenced", "split", 1, None)]
         assert stray.drops == 0, "its branch is the run's only model if the donors die meanwhile"
         # So it reads the samples of its branch again.
         assert stray.position == [healed.outer_step, healed.outer_step, 1]
 
 
-def test_a_replica_whose_predecessor_is_in_the_donors_commit_drops_its_local_updates(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_replica_whose_predecessor_is_in_the_donors_commit_drops_its_local_updates() -> None:
     with world(2) as run:
         run.interval()
         ahead, behind = run.replicas
         # What a successor is left with if it healed from a peer that had missed the slot's last commit.
-        monkeypatch.setattr(MemberGuard, "check", lambda *_: None)
         ahead.engine._committed_state.history[1] = CommitId(2, 77)
         run.lighthouse.expect(0)
         ahead.until_committed()
@@ -355,12 +346,12 @@ def test_each_replica_reports_a_loss_spike_once_and_no_sync_waits_for_the_disk(
         assert [replica.spared for replica in run.replicas] == [[(checkpoint, 3.0)] if checkpoint else []] * 2
 
 
-def test_a_commit_that_left_a_member_out_asks_for_a_new_group(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_commit_that_left_a_member_out_is_followed_by_a_new_group() -> None:
     with world(2) as run:
         sound, sick = run.replicas
-        rebuilds: list[bool] = []
-        monkeypatch.setattr(sound.quorum_request, "rebuild_group", lambda *, broken: rebuilds.append(broken))
         sound.train(1.0)
         sick.train(math.nan)
-        assert run.each(Replica.sync)[0].participants == (0,)
-    assert rebuilds == [True]
+        with mock.patch.object(sound.group, "configure", wraps=sound.group.configure) as configure:
+            assert run.each(Replica.sync)[0].participants == (0,)
+            assert run.each(Replica.until_committed)[0][-1].participants == (0, 1)
+        assert configure.call_count == 2

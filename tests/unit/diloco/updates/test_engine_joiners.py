@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-import threading
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 from typing import Any
 
 import pytest
 import torch
 
+from elastic_train.config import DilocoConfig
 from elastic_train.diloco.common.group_planner import planner_of
-from elastic_train.diloco.common.peers import DonorOffer
 from elastic_train.diloco.engine import Sync, SyncKind
 from elastic_train.exchange.prepared_groups import PreparedState
+from elastic_train.peer_ckpt.client import Fetched
 from tests.support.elastic_world import (
     CONFIG,
     TIMEOUT_S,
@@ -60,7 +61,7 @@ def join_after(run: World, peers_steps: int) -> tuple[Replica, Replica]:
     peer.sync()
     peer.train(1.0, steps=peers_steps, seconds=1e3)
     # A snapshot is published in the background. With the one before, the joiner would be behind.
-    peers = joiner.engine._peers
+    peers = joiner.connections.peers
     wait_until(lambda: (offer := peers.find_donors(0)) is not None and offer.outer_step == 1)
     wait_until(lambda: peers.fetch_time_to_sync(1).step_s > 0)
     run.lighthouse.expect(0, 1)
@@ -93,11 +94,12 @@ def test_a_joiner_that_catches_up_with_the_last_commit_aborts_the_group_of_its_q
             joiner.train(1.0, steps=1)
         assert joiner.engine.sync().kind is SyncKind.CAUGHT_UP
         # As if another joiner had asked too, which would now wait in that group.
+        wait_until(lambda: run.lighthouse.has_request_of(1))
         run.lighthouse.expect(1)
 
         joiner.engine.settled()
 
-        assert joiner.group.errored()
+        wait_until(lambda: joiner.quorum_request.quorum is not None and joiner.group.errored())
 
 
 @pytest.mark.parametrize(("peers_steps", "is_due"), [(0, False), (3, False), (4, True)])
@@ -128,6 +130,18 @@ def test_a_joiner_too_late_for_one_sync_contributes_to_the_next(overlap_steps: i
         assert committed.tokens > caught_up.carried > 0
 
 
+@pytest.mark.parametrize("grace_s", [None, 1.0])
+def test_a_joiner_asks_early_and_averages_every_step_of_its_first_interval(grace_s: float | None) -> None:
+    with world(1, replace(CONFIG, sync_every=5, overlap_steps=2, grace_s=grace_s)) as run:
+        _, joiner = join_after(run, 0)
+        assert joiner.quorum_request.pending
+        joiner.train(1.0, steps=5)
+
+        _, (committed,) = run.each(Replica.until_committed)
+
+        assert committed.tokens == 5 * joiner.tokens
+
+
 def test_a_joiner_is_no_member_before_its_group_is_connected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("elastic_train.diloco.common.group_planner._UNPLANNED_S", TIMEOUT_S)
     with world(1) as run:
@@ -153,28 +167,15 @@ def test_a_replica_that_is_behind_catches_up_and_keeps_its_local_updates(
         run.interval()
         ahead, behind = run.replicas
         run.lighthouse.expect(0)
-        # As a peer that it is right to leave behind, for the sake of the test.
-        ahead.engine._committed_state.members = [(0, 0)]
         ahead.train(1.0)
         ahead.sync()
         behind.train(1.0)
         if knows == "votes":
-            # It hears of it from the metadata, before it looks for itself.
+            # It hears of it from the reports, before the registry tells it.
             ahead.train(1.0)
             run.lighthouse.expect(0, 1)
-            look, published = behind.engine._healer.find_donors, threading.Event()
-
-            def look_late(*arguments: Any) -> DonorOffer | None:
-                assert published.wait(TIMEOUT_S)
-                return look(*arguments)
-
-            def sync(replica: Replica) -> Sync:
-                ended = replica.sync()
-                published.set()
-                return ended
-
-            monkeypatch.setattr(behind.engine._healer, "find_donors", look_late)
-            syncs = run.each(sync)
+            monkeypatch.setattr(behind.connections.peers, "has_reached", lambda *_: False)
+            syncs = run.each(Replica.sync)
             assert syncs[0].participants == (0,)
             caught_up = syncs[1]
         else:
@@ -187,3 +188,79 @@ def test_a_replica_that_is_behind_catches_up_and_keeps_its_local_updates(
         assert behind.anchor_hash() == ahead.anchor_hash()
         learned = behind.parameters[0].detach() - behind.engine.anchor()["0"]
         torch.testing.assert_close(learned, torch.full((5,), 2.0))
+
+
+def kill_donor_after_its_transfer(run: World, receiver: Replica) -> None:
+    """Let replica 0 alone commit outer step 2, and die when ``receiver`` has fetched that."""
+    run.interval()
+    run.lighthouse.expect(0)
+    run.replicas[0].until_committed(3.0)
+    peers, fetch = receiver.connections.peers, receiver.connections.peers.fetch
+    wait_until(lambda: peers.find_donors(2) is not None and peers.has_reached(2))
+
+    def fetch_and_kill(*arguments: Any, **settings: Any) -> Fetched:
+        fetched, peers.fetch = fetch(*arguments, **settings), fetch
+        assert fetched.snapshot.header["outer_step"] == 2
+        run.kill(0)
+        return fetched
+
+    peers.fetch = fetch_and_kill
+
+
+def test_a_joiner_takes_no_commit_that_died_with_its_donor_and_fetches_the_survivors() -> None:
+    with world(2) as run:
+        survivor, joiner = run.replicas[1], run.add()
+        kill_donor_after_its_transfer(run, joiner)
+
+        assert joiner.engine.join() == Sync(kind=SyncKind.HEALED, outer_step=1)
+
+        assert [call[1:] for call in joiner.sync_events.of("on_heal_started")] == [([0], 2), ([1], 1)]
+        assert joiner.values() == survivor.values()
+        assert joiner.connections.held.commit == survivor.connections.held.commit
+
+
+def test_a_replica_catches_up_with_no_commit_that_died_with_its_donor_and_makes_its_own() -> None:
+    with world(2) as run, world(2) as undisturbed:
+        behind = run.replicas[1]
+        kill_donor_after_its_transfer(run, behind)
+        undisturbed.interval()
+        undisturbed.kill(0)
+
+        (sync,) = behind.until_committed()
+
+        assert (sync.outer_step, sync.participants, behind.followed) == (2, (1,), [])
+        undisturbed.replicas[1].until_committed()
+        assert behind.anchor_hash() == undisturbed.replicas[1].anchor_hash()
+
+
+@pytest.mark.parametrize(
+    "config", [CONFIG, replace(CONFIG, overlap_steps=1, merge_alpha=0.0)], ids=["plain", "overlap"]
+)
+@pytest.mark.parametrize("later_commits", [0, 1])
+def test_a_contribution_counts_once_if_the_answer_to_its_vote_is_lost_with_the_registry(
+    config: DilocoConfig, later_commits: int
+) -> None:
+    with world(2, config) as run, ThreadPoolExecutor(1) as pool:
+        ahead, deaf = run.replicas
+        run.interval()
+        send, epoch = deaf.registry_client.send, deaf.connections.held.epoch
+
+        def lose_answer(target: str, body: Any = None) -> Future[Any]:
+            answer = send(target, body)
+            return Future() if target == "/vote" and body["epoch"] == epoch else answer
+
+        deaf.registry_client.send = lose_answer
+        deaf.train(3.0)
+        waiting = pool.submit(deaf.sync)
+        assert ahead.until_committed()[-1].participants == (0, 1)
+        run.lighthouse.expect(0)
+        for _ in range(later_commits):
+            ahead.until_committed()
+
+        run.restart_registry()
+
+        sync = waiting.result(TIMEOUT_S)
+        assert sync.kind is (SyncKind.CAUGHT_UP if later_commits else SyncKind.COMMITTED)
+        assert (sync.outer_step, sync.tokens) == (2 + later_commits, 2 * deaf.tokens)
+        assert deaf.followed == [True] * later_commits
+        assert deaf.values() == ahead.values()

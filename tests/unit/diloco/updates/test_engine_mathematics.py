@@ -16,6 +16,7 @@ from elastic_train.diloco.updates.engine import ElasticEngine
 from elastic_train.exchange.communicator import Operation
 from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.exchange.session import Pending
+from elastic_train.exchange.store import open_store
 from elastic_train.lighthouse.registry import RegistryServer
 from scripts.testbed import nccl_like
 from tests.support.elastic_world import (
@@ -178,13 +179,15 @@ def test_fragments_and_overlap_equal_sgd_through_a_death_and_a_return_within_a_c
 
 def test_each_rank_of_sharded_replicas_equals_sgd_on_its_shards(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
-    oracles, lighthouses = [Oracle(STREAMING, rank) for rank in range(2)], [FakeLighthouse() for _ in range(2)]
+    oracles, lighthouse = [Oracle(STREAMING, rank) for rank in range(2)], FakeLighthouse()
     with ExitStack() as stack:
         url = stack.enter_context(closing(RegistryServer(HOST, 0, TOKEN))).url
         groups = [group for _ in range(2) for group in together(2)]
+        stores = [open_store(HOST) for _ in range(2)]
 
         def enter(number: int) -> Replica:
-            rank = Replica(number // 2, lighthouses[number % 2], url, STREAMING, 100, replica_group=groups[number])
+            slot = number // 2
+            rank = Replica(slot, lighthouse, url, STREAMING, 100, replica_group=groups[number], store=stores[slot])
             stack.callback(rank.close)
             # Only the sum of the labels over a replica's ranks is in the ratio of ``TOKENS``.
             rank.tokens, rank.labels = 100, rank.tokens // 2 + (2 if number % 2 else -2)
@@ -193,8 +196,7 @@ def test_each_rank_of_sharded_replicas_equals_sgd_on_its_shards(monkeypatch: pyt
             return rank
 
         ranks = on_each_rank(4, enter)
-        for lighthouse in lighthouses:
-            lighthouse.expect(0, 1)
+        lighthouse.expect(0, 1)
         for _ in range(4):
             on_each_rank(2, lambda rank: oracles[rank].train_interval(ranks[rank::2]))
             assert {sync.participants for sync in on_each_rank(4, lambda number: ranks[number].sync())} == {(0, 1)}

@@ -1,22 +1,21 @@
 """How a replica takes over a peer's state; the transfer itself is the matter of ``test_peers``."""
 
 import os
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 import pytest
 import torch
 
-from elastic_train.diloco.common.commit import YesVote
 from elastic_train.diloco.common.peers import DonorOffer
 from elastic_train.diloco.engine import NoPeerState, StateSource, Sync, SyncKind
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.schedule import OuterSchedule
-from elastic_train.diloco.updates.committed_state import CommitId, history_in
+from elastic_train.diloco.updates.committed_state import history_in
 from elastic_train.diloco.updates.contribution import Contribution
 from elastic_train.diloco.updates.healing import CannotCatchUp
 from elastic_train.diloco.updates.snapshot_publisher import INNER, OUTER
-from elastic_train.lighthouse.members import Member
+from elastic_train.lighthouse.members import CommitId, Member
 from elastic_train.peer_ckpt.client import TransferFailed, Unwanted
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Snapshot
@@ -30,6 +29,7 @@ from tests.support.healing import (
     SIZES,
     FakePeers,
     Replica,
+    commit_at,
     donor_at,
     flip,
     holds,
@@ -111,11 +111,11 @@ def test_a_catch_up_does_not_carry_a_contribution_that_the_donor_committed(fragm
     replica = Replica()
     source, snapshot = donor_at(LAST - 2, joint_fragment=fragment)
     replica.add_offer(snapshot, source)
-    voted = YesVote(*history_in(snapshot.header)[FakePeers.slot], contribution(replica, fragment))
+    votes = {history_in(snapshot.header)[FakePeers.slot]: contribution(replica, fragment)}
     # Trained beside the sync, so no part of what was brought to it.
     replica.train(4)
 
-    sync = replica.catch_up(source, voted)
+    sync = replica.catch_up(source, votes)
 
     assert sync is not None
     assert (sync.tokens, sync.carried) == (OWN_TOKENS, 4)
@@ -130,15 +130,15 @@ def test_a_catch_up_does_not_carry_a_contribution_that_the_donor_committed(fragm
     assert replica.sync_events.calls == [("caught_up", LAST - 2, OWN_TOKENS, DONOR)]
 
 
-@pytest.mark.parametrize("other", ["hash", "step"])
+@pytest.mark.parametrize("other", ["quorum", "step"])
 def test_a_catch_up_carries_a_contribution_that_the_donor_did_not_commit(other: str) -> None:
     replica = Replica()
     source, snapshot = donor_at(LAST - 2)
     replica.add_offer(snapshot, source)
-    step, state_hash = history_in(snapshot.header)[DONOR]
-    voted = (step, state_hash + 1) if other == "hash" else (step - 5, state_hash)
+    step, quorum = history_in(snapshot.header)[DONOR]
+    voted = CommitId(step, quorum + 1) if other == "quorum" else CommitId(step - 1, quorum)
 
-    sync = replica.catch_up(source, YesVote(*voted, contribution(replica, 0)))
+    sync = replica.catch_up(source, {voted: contribution(replica, 0)})
 
     assert sync == Sync(kind=SyncKind.CAUGHT_UP, outer_step=LAST - 2, tokens=0, carried=OWN_TOKENS)
     assert learned(replica) == [LEARNED, LEARNED]
@@ -150,10 +150,10 @@ def test_a_catch_up_to_the_last_outer_step_leaves_no_pending_tokens() -> None:
     replica = Replica()
     source, snapshot = donor_at(LAST, joint_fragment=0)
     replica.add_offer(snapshot, source)
-    voted = YesVote(*history_in(snapshot.header)[FakePeers.slot], contribution(replica, 0))
+    votes = {history_in(snapshot.header)[FakePeers.slot]: contribution(replica, 0)}
     replica.train(4)
 
-    sync = replica.catch_up(source, voted)
+    sync = replica.catch_up(source, votes)
 
     assert sync is not None
     assert sync.tokens == OWN_TOKENS + 4
@@ -176,6 +176,8 @@ def test_a_catch_up_that_would_lose_or_repeat_samples_changes_nothing(reason: Ca
 
     assert replica.everything() == before
     assert replica.sync_events.calls == []
+    # A confirmed state must be taken.
+    assert replica.committer.asked == []
 
 
 def test_a_catch_up_retires_the_replicas_own_snapshots() -> None:
@@ -215,6 +217,21 @@ REFUSED: dict[str, Callable[[Snapshot], Snapshot | Exception]] = {
 
 
 @pytest.mark.parametrize("way", ["catch_up", "heal"])
+def test_a_state_that_the_registry_refuses_changes_nothing(way: str) -> None:
+    replica = Replica(timeout_s=0.0)
+    replica.publish(0)
+    source, snapshot = donor_at(LAST - 2)
+    replica.add_offer(snapshot, source)
+    replica.committer.refusals, before = 1, replica.everything()
+
+    assert (replica.catch_up(source) if way == "catch_up" else replica.healer.heal_from_any(0, None)) is None
+
+    assert replica.committer.asked == [commit_at(LAST - 2)]
+    assert replica.everything() == before
+    assert not [call for call in replica.sync_events.calls if call[0] != "heal_started"]
+
+
+@pytest.mark.parametrize("way", ["catch_up", "heal"])
 @pytest.mark.parametrize("kind", REFUSED)
 @pytest.mark.parametrize("rank", [0, 1])
 def test_a_bad_transfer_on_one_rank_is_refused_on_all(way: str, kind: str, rank: int) -> None:
@@ -230,6 +247,7 @@ def test_a_bad_transfer_on_one_rank_is_refused_on_all(way: str, kind: str, rank:
         before = replica.everything()
         taken = replica.catch_up(source) if way == "catch_up" else replica.healer.heal_from_any(0, None)
         assert replica.fake_peers.fetched
+        assert replica.committer.asked == []
         assert not [call for call in replica.sync_events.calls if call[0] != "heal_started"]
         return taken is None and replica.everything() == before
 
@@ -468,7 +486,7 @@ def left() -> Iterator[LeftInMemory]:
     left.close()
 
 
-def heal(left: LeftInMemory, rank: int, replica_group: ReplicaGroup, now: Mapping[Member, tuple[int, int]]) -> Replica:
+def heal(left: LeftInMemory, rank: int, replica_group: ReplicaGroup, refusals: int = 0) -> Replica:
     """One rank of the next incarnation, after it has healed."""
     replica = Replica(replica_group, previous_snapshot=SharedMemory(left.path(rank)).previous_snapshot)
     # Over the network comes a state with other moments.
@@ -476,7 +494,7 @@ def heal(left: LeftInMemory, rank: int, replica_group: ReplicaGroup, now: Mappin
     inner = {name: tensor + 1 for name, tensor in part.sections[INNER].items()}
     full_hash = combine([part.header["rank_hash"], hash_tensors(inner)])
     replica.add_offer(Snapshot({**part.header, "whole_hash": full_hash}, {**part.sections, INNER: inner}), left.offer)
-    replica.fake_peers.now.update(now)
+    replica.committer.refusals = refusals
     assert replica.healer.heal_from_any(0, None) == Sync(kind=SyncKind.HEALED, outer_step=LAST - 2)
     assert holds(replica, part)
     assert learned(replica) == [0.0, 0.0]
@@ -487,35 +505,28 @@ def heal(left: LeftInMemory, rank: int, replica_group: ReplicaGroup, now: Mappin
 def test_a_current_state_is_loaded_from_the_hosts_memory(left: LeftInMemory) -> None:
     left.keep(0, 1)
     replica_groups = together(2)
-    # The first donor of the offer is gone; the second says it.
-    now = {(4, 0): (LAST - 2, left.offer.state_hash)}
 
-    replicas = on_each_rank(2, lambda rank: heal(left, rank, replica_groups[rank], now))
+    replicas = on_each_rank(2, lambda rank: heal(left, rank, replica_groups[rank]))
 
     for rank, replica in enumerate(replicas):
         assert replica.fake_peers.fetched == replica.fake_peers.notified == []
         assert replica.fake_peers.released_count == 1
+        assert replica.committer.asked == [commit_at(LAST - 2)]
         assert torch.equal(replica.rank.moment, torch.full((4,), 100.0 * (rank + 1)))
         full_hash = left.parts[rank].header["whole_hash"]
-        assert replica.sync_events.calls[1:] == [("heal_finished", 4, LAST - 2, 0, full_hash)]
+        assert replica.sync_events.calls[1:] == [("heal_finished", DONOR, LAST - 2, 0, full_hash)]
         assert replica.sync_events.sources == [StateSource.MEMORY]
 
 
-@pytest.mark.parametrize(
-    "cause",
-    ["no peer answers", "a peer is newer", "another state", "one rank has none", "an anchor", "a moment", "index"],
-)
+@pytest.mark.parametrize("cause", ["refused", "another state", "one rank has none", "an anchor", "a moment", "index"])
 def test_all_ranks_fetch_if_the_state_in_memory_is_stale_or_damaged(left: LeftInMemory, cause: str) -> None:
     left.keep(*((0,) if cause == "one rank has none" else (0, 1)))
     replica_groups = together(2)
-    now = {(DONOR, 0): (LAST - 2, left.offer.state_hash)}
     match cause:
-        case "no peer answers":
-            now = {}
-        case "a peer is newer":
-            now = {(DONOR, 0): (LAST - 1, 5)}
         case "another state":
-            now = {(DONOR, 0): (LAST - 2, left.offer.state_hash + 1)}
+            left.parts[1] = Snapshot({**left.parts[1].header, "outer_step": LAST - 3}, left.parts[1].sections)
+            left.memories[1].forget(SharedMemory(left.path(1)).previous_snapshot)
+            left.keep(1)
         case "an anchor":
             flip(left.parts[1].sections[OUTER]["1.anchor"])
         case "a moment":
@@ -524,23 +535,22 @@ def test_all_ranks_fetch_if_the_state_in_memory_is_stale_or_damaged(left: LeftIn
             os.pwrite(left.files[1], b"x", 30)
 
     def act(rank: int) -> tuple[bool, list[int], list[StateSource]]:
-        replica = heal(left, rank, replica_groups[rank], now)
+        replica = heal(left, rank, replica_groups[rank], refusals=int(cause == "refused"))
         moved = torch.equal(replica.rank.moment, torch.full((4,), 100.0 * (rank + 1) + 1))
         return moved, replica.fake_peers.fetched, replica.sync_events.sources
 
     # Sound moments stay, whatever becomes of the outer state.
-    are_fetched = cause in ("one rank has none", "a moment", "index")
+    are_fetched = cause != "an anchor"
     assert on_each_rank(2, act) == [(are_fetched, [DONOR], [StateSource.PEERS])] * 2
 
 
 def test_the_state_in_memory_is_dropped_after_an_offer_that_it_does_not_fit(left: LeftInMemory) -> None:
-    left.keep(0)
+    left.memories[0].keep(left.parts[0])
     replica = Replica(previous_snapshot=SharedMemory(left.path(0)).previous_snapshot)
     offer, snapshot = donor_at(LAST - 2, first=100.0)
     replica.add_offer(TransferFailed("gone"), DonorOffer(outer_step=LAST - 1, state_hash=1, donors=((3, 0),)))
+    # This one would fit.
     replica.add_offer(snapshot, offer)
-    # In the second look it would fit.
-    replica.fake_peers.now[DONOR, 0] = (LAST - 2, offer.state_hash)
 
     assert replica.healer.heal_from_any(0, None) == Sync(kind=SyncKind.HEALED, outer_step=LAST - 2)
 
@@ -566,7 +576,6 @@ def test_incarnations_hand_a_state_on_in_the_same_pages(left: LeftInMemory) -> N
         memory = SharedMemory(left.path(0))
         replica = Replica(previous_snapshot=memory.previous_snapshot, memory=memory)
         replica.add_offer(snapshot, source)
-        replica.fake_peers.now[DONOR, 0] = (LAST - 2, source.state_hash)
         replica.healer.heal_from_any(0, None)
         assert replica.publish(LAST - 2).header["whole_hash"] == snapshot.header["whole_hash"]
         assert holds(replica, snapshot)

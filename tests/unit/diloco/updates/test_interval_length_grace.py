@@ -1,79 +1,127 @@
-"""How many inner steps a replica trains after it has loaded a peer's state, with ``diloco.grace_s``."""
+"""The interval of a replica that is slow or has loaded a state, with ``diloco.grace_s``."""
 
+import math
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from elastic_train.config import DilocoConfig
 from elastic_train.diloco.interval import Interval, Trained
 from elastic_train.diloco.schedule import OuterSchedule
-from elastic_train.diloco.updates import interval_length
-from elastic_train.diloco.updates.interval_length import GraceTiming
-from tests.support.clocks import ManualClock
-from tests.support.replica_groups import Alone
+from elastic_train.diloco.updates.interval_length import EmptyInterval, IntervalTiming, steps_in_time
+from tests.support.reports import REPORT
+
+CONFIG = DilocoConfig(sync_every=20, grace_s=2.0)
 
 
-class Joiner:
-    """Its peers take a second for a step, and reach their sync in 10.5 s."""
-
-    def __init__(self, clock: ManualClock) -> None:
-        self._clock = clock
-        self.interval = Interval(OuterSchedule(steps=100, sync_every=20))
-        peers: Any = SimpleNamespace(fetch_time_to_sync=lambda _: (10.5, 1.0), has_reached=lambda _: False)
-        endpoint: Any = SimpleNamespace(set_at_sync=lambda _: None)
-        self.grace_timing = GraceTiming(1.0, self.interval, Alone(), peers, endpoint)
-
-    def steps(self, *, has_requested: bool = False, first_s: float = 1.0, quorum_after: int = 100) -> int:
-        """Load a state, train until the interval is over, and return its steps."""
-        self.interval.begin(self.interval.outer_step + 1)
-        self.grace_timing.on_state_loaded(has_requested=has_requested)
-        while not self.interval.full:
-            seconds = 1.0 if self.interval.tokens else first_s
-            self._clock.advance(seconds)
-            self.interval.add(Trained(tokens=1, seconds=seconds))
-            self.grace_timing.on_step_ended(has_quorum=self.interval.done >= quorum_after)
-        return self.interval.done
+def make_timing(config: DilocoConfig = CONFIG) -> tuple[IntervalTiming, Interval]:
+    """Return those of slot 0, in a run of five intervals."""
+    interval = Interval(OuterSchedule(steps=100, sync_every=config.sync_every))
+    connections: Any = SimpleNamespace(config=config, settings=SimpleNamespace(slot=0))
+    return IntervalTiming(connections, interval), interval
 
 
-@pytest.fixture
-def joiner(monkeypatch: pytest.MonkeyPatch) -> Joiner:
-    monkeypatch.setattr(interval_length, "runtime", clock := ManualClock())
-    return Joiner(clock)
+def train(interval: Interval, *seconds: float) -> None:
+    for step_s in seconds:
+        interval.add(Trained(tokens=1, seconds=step_s))
 
 
-@pytest.mark.parametrize(("first_s", "steps"), [(1.0, 10), (4.0, 7), (11.0, 1)])
-def test_a_joiner_trains_until_its_peers_arrive(joiner: Joiner, first_s: float, steps: int) -> None:
-    assert joiner.steps(first_s=first_s) == steps
+def commit(timing: IntervalTiming, *step_s: float) -> None:
+    timing.begin(1, [replace(REPORT, slot=slot, step_us=round(each * 1e6)) for slot, each in enumerate(step_s)])
 
 
-def test_a_slow_first_step_does_not_shorten_the_next_interval(joiner: Joiner) -> None:
-    joiner.steps(first_s=8.0)
-    joiner.interval.begin(2)
-    joiner.grace_timing.on_commit([1.0, 1.0, joiner.interval.pace_s], [20] * 3, 2, 0)
-    assert joiner.interval.quota == 20
-
-
-@pytest.mark.parametrize(("has_requested", "steps"), [(True, 10), (False, 0)])
-def test_a_joiner_that_missed_a_sync_trains_only_if_its_request_is_pending(
-    joiner: Joiner, has_requested: bool, steps: int
+@pytest.mark.parametrize(
+    ("step_s", "overlap", "steps"),
+    [
+        ((1, 1, 1, 5), 0, 4),
+        ((1, 1, 1, 5), 2, 3),
+        ((1, 1, 1, 30), 0, 0),
+        ((1, 1, 1, 1.04), 0, None),
+        ((1, 1, 5, 5), 0, 4),
+        ((1, 5), 0, 4),
+        ((5, 1), 0, None),
+        ((1, 5, 5), 0, None),
+        ((1, 1, 1, 0), 0, None),
+        ((0, 1, 1, 5), 0, 4),
+    ],
+)
+def test_a_slow_members_steps_are_limited_by_the_grace_window(
+    step_s: tuple[float, ...], overlap: int, steps: int | None
 ) -> None:
-    joiner.steps()
-    assert joiner.steps(has_requested=has_requested) == steps
+    assert steps_in_time(step_s, [20] * len(step_s), len(step_s) - 1, overlap=overlap, grace_s=2.0) == steps
 
 
-@pytest.mark.parametrize(("has_requested", "steps"), [(True, 0), (False, 10)])
-def test_no_quorum_waits_for_a_step_of_a_member_that_was_late(joiner: Joiner, has_requested: bool, steps: int) -> None:
-    joiner.grace_timing.on_commit([1.0] * 3, [20] * 3, 2, 0)
-    assert joiner.steps(has_requested=has_requested) == steps
+@pytest.mark.parametrize(
+    ("step_s", "grace_s", "quota"), [((5, 1), 2.0, 4), ((1, 5), 2.0, 20), ((5, 1), 200.0, 20), ((5, 1), None, 20)]
+)
+def test_the_slow_one_of_two_replicas_shortens_its_interval_if_it_would_be_late(
+    step_s: tuple[float, float], grace_s: float | None, quota: int
+) -> None:
+    timing, interval = make_timing(replace(CONFIG, grace_s=grace_s))
+
+    commit(timing, *step_s)
+
+    assert (interval.quota, interval.is_shortened) == (quota, quota < 20)
 
 
-def test_a_quorum_that_comes_early_waits_for_one_step_at_most(joiner: Joiner) -> None:
-    assert joiner.steps(has_requested=True, quorum_after=3) == 3
+@pytest.mark.parametrize(("pending_steps", "quota"), [(0, 1), (1, 0)])
+def test_a_step_that_outlasts_an_interval_begins_only_when_the_last_one_is_averaged(
+    pending_steps: int, quota: int
+) -> None:
+    timing, interval = make_timing()
+    train(interval, *[30.0] * pending_steps)
+
+    commit(timing, 30.0, 1.0)
+
+    assert interval.quota == quota
 
 
-def test_an_interval_that_is_begun_again_is_whole(joiner: Joiner) -> None:
-    joiner.steps()
-    joiner.interval.begin(joiner.interval.outer_step)
-    joiner.interval.add(Trained(tokens=1, seconds=1.0))
-    joiner.grace_timing.on_step_ended(has_quorum=False)
-    assert joiner.interval.quota == 20
+def test_a_slow_first_step_does_not_shorten_the_next_interval() -> None:
+    timing, interval = make_timing()
+    train(interval, 8.0, 1.0)
+
+    commit(timing, interval.step_s, 1.0)
+
+    assert interval.quota == 20
+
+
+def test_no_step_overlaps_with_the_sync_of_a_shortened_interval_or_the_last() -> None:
+    timing, interval = make_timing(replace(CONFIG, overlap_steps=2))
+    interval.shorten_to(interval.quota)
+    assert timing.overlap == 0
+
+    commit(timing, 1.0, 1.0)
+    assert timing.overlap == 2
+
+    interval.begin(4)
+    assert timing.overlap == 0
+
+
+@pytest.mark.parametrize(
+    ("seconds", "is_shortened", "early_s"),
+    [([9.0, 2.0, 2.0], True, 34.0), ([9.0], True, math.inf), ([9.0] * 20, True, 0.0), ([9.0, 2.0, 2.0], False, 0.0)],
+    ids=["skipped steps", "unknown pace", "whole", "on schedule"],
+)
+def test_a_replica_is_early_by_at_most_the_steps_that_it_has_skipped(
+    seconds: list[float], is_shortened: bool, early_s: float
+) -> None:
+    timing, interval = make_timing()
+    if is_shortened:
+        interval.shorten_to(interval.quota)
+
+    train(interval, *seconds)
+
+    assert timing.early_s == early_s
+
+
+def test_an_interval_is_empty_only_if_it_was_shortened_and_no_participant_has_trained() -> None:
+    timing, interval = make_timing()
+    idle, peer = replace(REPORT, tokens=0), replace(REPORT, slot=1)
+    timing.check_trained([idle])
+    interval.shorten_to(0)
+    timing.check_trained([idle, peer])
+
+    with pytest.raises(EmptyInterval):
+        timing.check_trained([idle, replace(peer, outer_step=0)])

@@ -8,7 +8,7 @@ import pytest
 from elastic_train.diloco.interval import Interval, Trained
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.diloco.updates import interval_length
-from elastic_train.diloco.updates.interval_length import JoinerTiming
+from elastic_train.diloco.updates.interval_length import IntervalTiming
 from tests.support.clocks import ManualClock
 from tests.support.replica_groups import Alone
 
@@ -24,7 +24,8 @@ def train(arrives_at, *, step_s=1.0, peer_step_s=1.0):
         asked.append(now := clock.monotonic() - began)
         return max(0.0, arrives_at(now) - now), peer_step_s
 
-    timing = JoinerTiming(interval, Alone(), SimpleNamespace(fetch_time_to_sync=fetch_time_to_sync))
+    peers = SimpleNamespace(fetch_time_to_sync=fetch_time_to_sync)
+    timing = IntervalTiming(SimpleNamespace(replica_group=Alone(), peers=peers), interval)
     with mock.patch.object(interval_length, "runtime", clock):
         while not (interval.full or (interval.done and timing.ask_if_peers_arrive_soon())):
             clock.advance(step_s)

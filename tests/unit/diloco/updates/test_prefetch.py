@@ -66,7 +66,6 @@ class Joiner(FakePeers):
         self.outer_step += 1
         offer, self.state = state_at(self.outer_step, self.replica_group.rank, self.replica_group.ranks)
         self.offers = {offer: self.state} | self.offers
-        self.now[DONOR, 0] = (offer.outer_step, offer.state_hash)
 
     def find_donors(
         self, at_least: int, among: Collection[int] | None = None, avoid: Collection[Member] = ()
@@ -89,7 +88,7 @@ class Joiner(FakePeers):
         return self.outer_step >= at_least
 
     def fetch_progress(self) -> Mapping[int, ReplicaProgress]:
-        return {DONOR: ReplicaProgress(0, self.outer_step, False, False, 0)}
+        return {DONOR: ReplicaProgress(0, self.outer_step, False, False)}
 
     def memory(self, room: int = ROOM) -> SharedMemory:
         return SharedMemory(f"/proc/self/fd/{self.file}", room=room)
@@ -119,12 +118,13 @@ class Joiner(FakePeers):
         ).run()
         return self.transfers
 
-    def heal(self) -> list[tuple[Any, ...]]:
+    def heal(self, refusals: int = 0) -> list[tuple[Any, ...]]:
         """Return its transfers. The rank then has the newest state, and publishes it."""
         self.transfers, memory = [], self.memory()
         self.replica = replica = Replica(
             self.replica_group, previous_snapshot=memory.previous_snapshot, memory=memory, fake_peers=self
         )
+        replica.committer.refusals = refusals
         assert replica.healer.heal_from_any(0, None) == Sync(kind=SyncKind.HEALED, outer_step=self.outer_step)
         assert holds(replica, self.state)
         self.shown = replica.publish(self.outer_step)
@@ -295,15 +295,6 @@ def test_a_prefetch_that_starts_between_a_commit_and_its_snapshot_fetches_that_o
     assert joiner.prefetch() == [(3, INNER), (3, OUTER)]
 
 
-def test_a_commit_that_the_registry_does_not_offer_yet_is_found(joiner: Joiner) -> None:
-    joiner.prefetch()
-    old = next(iter(joiner.offers))
-    joiner.commit()
-    joiner.offers = {old: joiner.offers.pop(old)} | joiner.offers
-
-    assert joiner.heal() == [(3, OUTER)]
-
-
 def test_the_moments_outlast_a_failed_fetch_of_the_rest(joiner: Joiner) -> None:
     joiner.prefetch()
     joiner.commit()
@@ -312,11 +303,10 @@ def test_the_moments_outlast_a_failed_fetch_of_the_rest(joiner: Joiner) -> None:
     assert joiner.heal() == [(3, OUTER), (3, OUTER)]
 
 
-def test_an_outer_state_that_no_donor_confirms_is_fetched_again(joiner: Joiner) -> None:
+def test_a_prefetched_state_that_the_registry_refuses_is_not_loaded(joiner: Joiner) -> None:
     joiner.prefetch()
-    joiner.now.clear()
 
-    assert joiner.heal() == [(FIRST, OUTER)]
+    assert joiner.heal(refusals=1) == [(FIRST, INNER, OUTER)]
 
 
 @pytest.mark.parametrize("section", [INNER, OUTER])
