@@ -59,7 +59,8 @@ class CommitLog:
         """By outer step."""
         self._attempts: dict[CommitId, _Attempt] = {}
         self._replicas = set(replicas)
-        self._reported: dict[Member, CommitId | None] = {}
+        self._reports: dict[Member, Holding] = {}
+        """The last of this epoch."""
         self._postponed: list[runtime.Future[Verdict]] = []
         self._begin_epoch()
 
@@ -95,30 +96,28 @@ class CommitLog:
             return postponed
         if holding.commit is None or not self.admits(holding.commit):
             return _answered(Outcome.STALE)
-        self.report(holding)
+        self._record_holder(holding.member, holding.commit)
         return _answered(Outcome.COMMITTED)
 
     def report(self, holding: Holding) -> None:
         """Record what a replica holds: at the start of an epoch, and when that changes without an answer from here."""
-        member, commit = holding.member, holding.commit
+        member, last = holding.member, self._reports.get(holding.member)
         self._replicas.add(member)
-        if holding.epoch != self.epoch:
+        if holding.epoch != self.epoch or holding == last:
             return
+        self._reports[member] = holding
         if self.unreported:
-            self._reported[member] = commit
             self.unreported.discard(member)
             self._rebuild_if_reported()
-            return
-        if self.head is None and commit is not None:
-            self._append(commit, ())
-        (self.holders.add if commit is not None and commit == self.head else self.holders.discard)(member)
-        self._check_head()
+        else:
+            self._record_holder(member, holding.commit)
 
     def remove_dead(self, is_dead: Callable[[int, int], bool]) -> None:
         """Stop counting on the replicas of which no process is left."""
         dead = {member for member in self._replicas if is_dead(*member)}
         self._replicas -= dead
         self.holders -= dead
+        self._reports = {member: report for member, report in self._reports.items() if member not in dead}
         if self.unreported:
             self.unreported -= dead
             self._rebuild_if_reported()
@@ -161,6 +160,12 @@ class CommitLog:
         for attempt in attempts.values():
             _answer_all(attempt.answers, Verdict(outcome))
 
+    def _record_holder(self, member: Member, commit: CommitId | None) -> None:
+        if self.head is None and commit is not None:
+            self._append(commit, ())
+        (self.holders.add if commit is not None and commit == self.head else self.holders.discard)(member)
+        self._check_head()
+
     def _check_head(self) -> None:
         if self.head is not None and not self.holders:
             self._begin_epoch()
@@ -173,7 +178,7 @@ class CommitLog:
         """
         self.epoch = Epoch(self.epoch.restarts, self.epoch.number + 1)
         self.head, self.holders, self._commits = None, set(), {}
-        self.unreported, self._reported = set(self._replicas), {}
+        self.unreported, self._reports = set(self._replicas), {}
         self._on_epoch(self.epoch)
         self._end_attempts(Outcome.UNDECIDED)
 
@@ -181,7 +186,7 @@ class CommitLog:
         """By the invariant all reported commits are of one log, so the newest has all others before it."""
         if self.unreported:
             return
-        held = {member: commit for member, commit in self._reported.items() if commit and member in self._replicas}
+        held = {member: report.commit for member, report in self._reports.items() if report.commit is not None}
         self._commits = {commit.outer_step: commit for commit in sorted(held.values())}
         self.head = max(held.values(), default=None)
         self.holders = {member for member, commit in held.items() if commit == self.head}

@@ -90,6 +90,8 @@ class Holding(NamedTuple):
     member: Member
     epoch: Epoch
     commit: CommitId | None
+    number: Count = 0
+    """Counts the replica's reports. A link sends the last again when it reconnects, though commits have followed."""
 
 
 class Vote(NamedTuple):

@@ -40,6 +40,8 @@ class Target(Protocol):
 
     def log(self, text: str) -> None: ...
 
+    def on_fault(self, fault: Fault) -> None: ...
+
 
 class FaultInjector:
     def __init__(self, faults: Sequence[Fault], target: Target) -> None:
@@ -102,6 +104,7 @@ class FaultInjector:
         self._target.log(f"FAULT {fault}")
         self.struck.append(fault)
         self.over_at = max(self.over_at, KERNEL.now + fault.seconds)
+        self._target.on_fault(fault)
         if not self._strike_run(fault) and (rank := self._ranks.get((fault.slot, fault.rank))) is not None:
             self._strike_replica(fault, rank, self._target.promises.replica_of(rank))
         if index + 1 < len(self._faults) and self._faults[index + 1].outer_step is None:

@@ -23,54 +23,52 @@ class Change(NamedTuple):
     new: str
 
 
-_GUARD = "diloco.common.peers.Peers.may_commit_elsewhere"
+_LOG = "lighthouse.commit_log.CommitLog"
+_COMMIT = "diloco.common.commit"
 _POLICY = "orchestrator.restart_policy.decide"
-_SILENCE = 'if status is None or status["incarnation"] != incarnation:\n            return slot'
 
 BUGS: Mapping[str, tuple[Change, ...]] = {
-    # The guard.
-    "silence_proves_absence": (Change(_GUARD, _SILENCE, _SILENCE.replace("return slot", "continue")),),
-    "guard_asks_no_joiner": (
+    # The commit log.
+    "any_parent_commits": (Change(f"{_LOG}.vote", "vote.parent != self.head", "self.head is None"),),
+    "one_vote_commits": (Change(f"{_LOG}.vote", "len(attempt.hashes) == vote.participants", "attempt.hashes"),),
+    "different_candidates_pass": (Change(f"{_LOG}._decide", "len(counts) > 1", "False"),),
+    "a_repeated_vote_aborts": (Change(f"{_LOG}.vote", "if self._has(vote.commit):", "if False:"),),
+    "any_copy_is_confirmed": (Change(f"{_LOG}.confirm", "not self.admits(holding.commit)", "False"),),
+    "the_oldest_report_wins": (Change(f"{_LOG}._rebuild_if_reported", "max(held.values()", "min(held.values()"),),
+    "one_report_ends_an_epoch": (
+        Change(f"{_LOG}.report", "self.unreported.discard(member)", "self.unreported.clear()"),
+    ),
+    "a_lost_head_stays": (Change(f"{_LOG}._check_head", "not self.holders", "False"),),
+    "a_restart_forgets_the_replicas": (
+        Change("orchestrator.lighthouse_supervisor.LighthouseSupervisor._start", "replicas=replicas", "replicas=()"),
+    ),
+    # A replica's side of a commit.
+    "silence_means_a_commit": (
         Change(
-            "diloco.common.quorum_guard.MemberGuard._find_missing",
-            "only_members=voters > 0",
-            "only_members=bool(self._last_commit.members)",
+            f"{_COMMIT}._Question.poll",
+            "_POLL_S).done:\n",
+            "_POLL_S).done:\n        return Verdict(Outcome.COMMITTED)\n",
         ),
     ),
-    "guard_ignores_a_transfer": (Change(_GUARD, 'status["loading"] > outer_step', "False"),),
-    "guard_ignores_drained_replicas": (
-        Change(_GUARD, '(outer_step if status["left"] else -1)', '(1 << 30 if status["left"] else -1)'),
-    ),
-    "half_is_a_majority": (
-        Change("diloco.common.quorum_guard.is_majority", "members < 2 * voters", "members <= 2 * voters"),
-    ),
-    "all_give_up_together": (
-        Change("diloco.common.quorum_guard.MemberGuard.tolerated_failures", "members.index(own)", "0"),
-    ),
-    # The vote.
-    "different_candidates_pass": (
-        Change("diloco.common.reports.count_votes", "else VoteResult.MISMATCH", "else VoteResult.PASSED"),
+    "old_answers_count": (
+        Change(f"{_COMMIT}._Question.poll", "question != self._asked:", "question[2:] != self._asked[2:]:"),
+        Change(f"{_COMMIT}.HeldCommit.take", "if epoch == self.epoch:", "if (epoch := self.epoch):"),
     ),
     "incomplete_replica_votes_yes": (
-        Change("diloco.common.commit.CommitProtocol.run", "if not all(rank.is_complete for rank in ranks) or", "if"),
+        Change(f"{_COMMIT}.Committer.vote", "if not all(rank.is_complete for rank in ranks) or", "if"),
     ),
+    # Waits and retries.
+    "the_window_needs_a_majority": (
+        Change("lighthouse.grace_window.GraceWindow.late", "len(deciding) <= 2", "len(deciding) < 2"),
+    ),
+    "the_window_ends_no_attempt": (
+        Change("diloco.common.grace.GraceTimer._run", "if slots := [", "if slots := False and ["),
+    ),
+    "no_replica_sits_out": (Change("diloco.common.retries.Retries._count", "self.failures > 1 and", "False and"),),
+    # The participants.
     "bad_update_takes_part": (Change("diloco.common.reports.classify", "if report.slot in outliers", "if False"),),
     "behind_takes_part": (
         Change("diloco.common.reports.classify", "return MemberStatus.BEHIND", "return MemberStatus.OK"),
-    ),
-    # Doubt.
-    "doubt_aborts": (
-        Change("diloco.common.in_doubt.resolve", "attempt_log.record_doubt(attempt)", "return Resolution.ABORT"),
-    ),
-    "doubt_takes_silence_for_death": (
-        Change(
-            "diloco.common.in_doubt.resolve",
-            "if reply is None:\n",
-            "if reply is None:\n                dead |= {peer}\n",
-        ),
-    ),
-    "doubter_stays_a_voter": (
-        Change("diloco.updates.engine.ElasticEngine._vote", "commit_result.may_have_committed_elsewhere", "False"),
     ),
     # Healing.
     "behind_drops_its_state": (
@@ -84,7 +82,11 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
     ),
     "snapshot_keeps_a_nan": (Change("diloco.updates.snapshot_publisher._reset_non_finite", "moment.zero_()", "pass"),),
     "catch_up_carries_a_counted_update": (
-        Change("diloco.updates.healing.Healer.catch_up", "included = last_vote.contribution", "pass"),
+        Change(
+            "diloco.updates.healing.Healer.catch_up",
+            "if included is not None and included.stored is None:",
+            "if (included := None):",
+        ),
     ),
     "catch_up_drops_local_updates": (
         Change("diloco.updates.healing.Healer.catch_up", "carried=fragments_to_sync)", "carried=())"),
@@ -105,8 +107,9 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
         ),
     ),
     "lighthouse_wait_ignores_drains": (
-        Change("replica.engines.elastic.builder._await_lighthouse", "hooks.on_wait()", "hooks.on_alive()"),
+        Change("diloco.common.connections.Connections.open_membership", "_hooks.on_wait()", "_hooks.on_alive()"),
     ),
+    "commit_wait_ignores_drains": (Change(f"{_COMMIT}.Committer._await", "_hooks.on_wait()", "_hooks.on_alive()"),),
     "heal_trusts_its_frozen_weights": (
         Change("diloco.frozen.FrozenParameters.match", "return not self or", "return True or"),
     ),

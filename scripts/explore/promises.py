@@ -264,7 +264,7 @@ class Promises:
         held = other.held
         if (other.is_struck or other.has_dropped) and other.lost is not None and self._may_be_unnoticed(other.lost[1]):
             held = held or other.lost[0]
-        # The end of a ReplicaActor is its replica's failure, after which peers in doubt may commit that step anew.
+        # The end of a ReplicaActor is its replica's failure, after which peers that lack that commit may make it anew.
         missed = int(other.is_in_the_run and not loser.is_in_the_run)
         steps = [rank.loaded_step for rank in other.ranks.values() if rank.process.is_alive]
         return (

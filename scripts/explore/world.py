@@ -47,7 +47,7 @@ from scripts.explore.stand_ins.network import NETWORK
 from scripts.explore.threads import Event, sleep
 
 _LONGEST_REQUEST_S = 11.0
-"""A registration, or a guard's question to a silent peer after two to the registry."""
+"""A registration, or a probe of a silent peer between two requests to the registry."""
 _COMMAND_S = 1.0
 """From the end of a run until the next command looks at its folder."""
 _MEMORY = Path("/dev/shm")
@@ -183,6 +183,7 @@ class World(logging.Handler):
         self._trace: list[tuple[float, str | Record]] = []
         self._violations: list[Violation] = []
         self._progress_at = 0.0
+        self._newest_step = 0
         self._voting: set[Rank] = set()
         self._read_until = -1
         self._unreported: dict[int | None, int] = {}
@@ -315,11 +316,12 @@ class World(logging.Handler):
         return self._settings.gradient_steps > 0 and is_damaged and has_resumed and has_diverged
 
     def _has_only_partitions(self) -> bool:
-        """Return whether the faults so far have only parted replicas of DiLoCo, of which one must then go on."""
+        """Return whether the faults so far have only parted replicas, of which some must then go on."""
         faults = self._injector.struck
-        are_partitions = all(fault.kind in ON_LINKS and CONTROLLER not in fault.peers for fault in faults)
-        # With averaged gradients a joiner is in the quorum, so the last holder's attempts fail too.
-        return are_partitions and not self._settings.gradient_steps
+        return all(fault.kind in ON_LINKS and CONTROLLER not in fault.peers for fault in faults)
+
+    def _has_one_cut(self) -> bool:
+        return [fault.kind for fault in self._injector.struck] == [Kind.CUT] and self._has_only_partitions()
 
     def _check_last_checkpoint(self, run: Run) -> None:
         """Check that it has the last commit. A run that was lost between the fragments' last syncs must say so."""
@@ -363,6 +365,7 @@ class World(logging.Handler):
         with self._checking():
             state = self.promises.on_sync(rank, sync)
             self.log(f"{rank} {'begins with' if sync is None else sync.kind.value + ':'} {state} {state.counted}")
+            self._newest_step = max(self._newest_step, state.outer_step)
             self._injector.on_outer_step(state.outer_step)
         if self.promises.count > count:
             self._progress_at = KERNEL.now
@@ -416,6 +419,8 @@ class World(logging.Handler):
                 self._violate("no_crash", event.get("traceback") or event["error"])
             case "failure_detected" if self._is_harmless() and event["cause"] != "preempted":
                 self._violate("progress", f"replica {event['replica']} has failed without a cause: {event['error']}")
+            case "failure_detected" if self._has_one_cut():
+                self._violate("progress", f"replica {event['replica']} has failed for a broken link: {event['error']}")
             case "run_restored" if self._has_only_partitions():
                 self._violate("progress", "a partition between replicas has taken the run back to a checkpoint")
             case "run_restored":
@@ -468,6 +473,30 @@ class World(logging.Handler):
 
         if not KERNEL.is_over:
             KERNEL.after(within_s + round_s, check, KERNEL.now, KERNEL.system)
+
+    def on_fault(self, fault: Fault) -> None:
+        """Check that the others do not wait for the end of a lone hang with a grace window, or of a broken link."""
+        settings, diloco = self._settings, self._config.diloco
+        # With averaged gradients the peers wait without a window for a replica that may be saving.
+        may_save = settings.gradient_steps and (
+            settings.checkpoint_interval or settings.gradient_steps < settings.steps
+        )
+        if fault.kind in (Kind.SLOW, Kind.PAUSE) and settings.grace_s and settings.replicas > 1 and not may_save:
+            wait_s = settings.grace_s + self._config.known_death_ms / 1000
+        elif self._has_one_cut():
+            wait_s = 2 * diloco.timeout_s + diloco.connect_timeout_s
+        else:
+            return
+        # One commit may be under way.
+        limit_s = wait_s + 3 * settings.sync_every * settings.step_s + _COMMAND_S
+        due_step = min(self._newest_step + 2, settings.outer_steps)
+
+        def check(_: None) -> None:
+            if len(self._injector.struck) == 1 and self._newest_step < due_step:
+                self._violate("progress", f"the others still wait for replica {fault.slot} after {limit_s:g} s")
+
+        if fault.seconds > limit_s:
+            KERNEL.after(limit_s, check, None, KERNEL.system)
 
     def _check_reports(self, event: Record) -> None:
         """Check that the data of a commit is reported by each replica that reports the commit, which may be last."""

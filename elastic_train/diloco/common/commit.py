@@ -51,7 +51,8 @@ class HeldCommit:
         self.commit = start
         self.epoch = Epoch()
         """The last for which it has reported."""
-        self._reports = rank == 0
+        self._rank = rank
+        self._reports = 0
         self._lock = runtime.Lock()
         registry.state.listeners.append(self._on_change)
         self._on_change()
@@ -75,9 +76,9 @@ class HeldCommit:
     def report(self) -> None:
         """Tell the registry what this replica holds, without waiting."""
         with self._lock:
-            self.epoch = self.registry.state.epoch
-            if self._reports:
-                self.registry.send("/holding", Holding(self.member, self.epoch, self.commit)._asdict())
+            self.epoch, self._reports = self.registry.state.epoch, self._reports + 1
+            if self._rank == 0:
+                self.registry.send("/holding", Holding(self.member, self.epoch, self.commit, self._reports)._asdict())
 
     def _on_change(self) -> None:
         if self.registry.state.epoch != self.epoch:

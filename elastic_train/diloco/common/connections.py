@@ -21,6 +21,7 @@ from elastic_train.diloco.common.settings import EngineSettings
 from elastic_train.diloco.engine import LoopHooks, SyncFailed, SyncListener
 from elastic_train.diloco.frozen import FrozenParameters
 from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
+from elastic_train.event_types import LINK_WAIT
 from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.lighthouse.members import JoinStage, LinkReport, WaitReport
 from elastic_train.peer_ckpt.client import PeerClient
@@ -218,7 +219,7 @@ class Connections:
             # The first answer may rest on the reports of only some replicas.
             if rounds == 2:
                 self.sync_events.on_link_broken({slot: self.peers.host_of(slot) for slot in slots})
-            self.sync_events.on_wait("a broken link", lambda: f"it has no link with {name_replicas(slots)}")  # noqa: B023
+            self.sync_events.on_wait(LINK_WAIT, lambda: f"it has no link with {name_replicas(slots)}")  # noqa: B023
             self._hooks.on_quorum_wait()
             self._check_deadline(deadline, "the link to another replica did not return")
             runtime.Event().wait(_CUT_OFF_POLL_S)

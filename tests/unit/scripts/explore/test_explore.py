@@ -50,7 +50,7 @@ def test_no_schedule_breaks_a_promise(seeds):
     assert (code, result["schedules"], result["violations"], result["next_seed"]) == (0, len(seeds), 0, seeds.stop)
     assert set(result["faults"]) == set(Kind)
     reached = {"doubt_settled", "caught_up", "fenced", "run_restored", "run_resumed", "replica_left", "lighthouse_lost"}
-    assert reached <= set(result["events"])
+    assert {*reached, "link_broken"} <= set(result["events"])
 
 
 @pytest.mark.slow

@@ -1,6 +1,6 @@
 import pytest
 
-from elastic_train.diloco.common import quorum_guard
+from elastic_train.lighthouse.grace_window import GraceWindow
 from scripts.explore import planted_bugs
 from scripts.explore.planted_bugs import BUGS, Change, planted
 from scripts.explore.schedule import draw
@@ -74,14 +74,18 @@ def test_the_seeds_of_ci_catch_a_planted_bug(bug, in_own_process):
 
 
 def test_a_bug_is_there_only_within_its_block():
-    with planted("half_is_a_majority"):
-        assert quorum_guard.is_majority(1, 2)
+    window = GraceWindow(1.0, min_replicas=1)
+    window.record(0, 0, waited_s=1.0, now=0.0)
 
-    assert not quorum_guard.is_majority(1, 2)
+    with planted("the_window_needs_a_majority"):
+        assert window.late({0, 1}, {0, 1}, now=0.0) == set()
+
+    assert window.late({0, 1}, {0, 1}, now=0.0) == {1}
 
 
 def test_a_bug_whose_code_is_gone_cannot_be_planted(monkeypatch):
-    monkeypatch.setattr(planted_bugs, "BUGS", {"stale": (Change("diloco.quorum_guard.is_majority", "no such", ""),)})
+    change = Change("lighthouse.grace_window.GraceWindow.late", "no such", "")
+    monkeypatch.setattr(planted_bugs, "BUGS", {"stale": (change,)})
 
     with pytest.raises(LookupError, match="'no such' 0 times"), planted("stale"):
         pass

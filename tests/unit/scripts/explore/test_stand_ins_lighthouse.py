@@ -1,18 +1,15 @@
-"""The Lighthouse and the Manager: torchft's, and the simulator's."""
+"""The Lighthouse and its client: torchft's, and the simulator's."""
 
 from datetime import timedelta
 
 import pytest
 
 from elastic_train import runtime
-from elastic_train.config import DilocoConfig
-from elastic_train.diloco.common.quorum import QuorumRequest
-from elastic_train.exchange import store
+from elastic_train.futures import in_daemon_thread
 from elastic_train.lighthouse import actor, liveness
-from elastic_train.replica.engines import manager
 from tests.support.stages import HOST, LONG_S, SHORT_S, on_both_stages
 
-CONFIG = DilocoConfig(connect_timeout_s=LONG_S)
+LONG = timedelta(seconds=LONG_S)
 NEVER_MS = 3_600_000
 
 
@@ -32,55 +29,52 @@ class Lighthouse:
         )
         self.port = int(self.served.server.address().rpartition(":")[2])
 
-    def address(self, slot, rank=0, ranks=1):
-        return manager.ManagerAddress(slot=slot, rank=rank, ranks=ranks, lighthouse=self.url, host=HOST, run="run")
+    def client(self, timeout=LONG):
+        return actor.load_native().LighthouseClient(self.url, connect_timeout=timeout)
 
     def hear_of(self, *slots):
-        assert all(manager.send_heartbeat(self.address(slot), CONFIG) for slot in slots)
+        for slot in slots:
+            self.client().heartbeat(str(slot), LONG)
 
-    def replica(self, slot, ranks=1):
-        own = store.open_store(HOST)
-        return [Rank(self.stage, self.address(slot, rank, ranks), own) for rank in range(ranks)]
+    def replica(self, slot):
+        return Replica(self.client(), slot)
 
     def members(self, count):
-        """Return replicas of one rank, which the Lighthouse has heard of."""
+        """Return replicas which the Lighthouse has heard of."""
         self.hear_of(*range(count))
-        return [self.replica(slot)[0] for slot in range(count)]
+        return [self.replica(slot) for slot in range(count)]
 
 
-class Rank(QuorumRequest):
-    """Also its own group, which records its set-ups."""
+class Replica:
+    def __init__(self, client, slot):
+        self.client, self.slot, self.request = client, slot, None
 
-    def __init__(self, stage, address, own_store):
-        self.store, self.setups, self.fails = own_store, [], False
-        made = manager.make_manager(address, config=CONFIG, min_replicas=1, store=own_store, group=self)
-        super().__init__(made)
-        # Only the end of torchft's server frees a thread whose request a failed test has left pending.
-        stage.cleanup.callback(setattr, made, "_manager", None)
-        stage.cleanup.callback(self.shutdown)
-
-    def configure(self, *arguments):
-        self.setups.append(arguments)
-        if self.fails:
-            raise RuntimeError("no connection")
+    def wait(self, timeout_s):
+        return bool(runtime.wait([self.request], timeout_s).done)
 
     def result(self):
         assert self.wait(LONG_S)
-        return self.take()
+        request, self.request = self.request, None
+        return request.result()
 
 
-def ask(*ranks, outer_step=0):
-    for rank in ranks:
-        rank.send(outer_step)
+def ask(*replicas, **fields):
+    for replica in replicas:
+        replica.request = replica.request or in_daemon_thread(
+            replica.client.quorum, replica_id=str(replica.slot), timeout=LONG, **fields
+        )
 
 
-def quorum_of(*ranks):
+def summary(quorum):
+    slots = tuple(int(member.replica_id) for member in quorum.participants)
+    return slots, quorum.quorum_id, (quorum.created.seconds, quorum.created.nanos)
+
+
+def quorum_of(*replicas):
     """Ask unless a request is pending. Return the slots of the quorum, which all must see alike, and its number."""
-    ask(*ranks)
-    quorums = [rank.result() for rank in ranks]
-    ((ids, number, _),) = {(quorum.replica_ids, quorum.number, quorum.key) for quorum in quorums}
-    assert [quorum.rank for quorum in quorums] == list(range(len(ranks)))
-    return [manager.slot_of(name) for name in ids], number
+    ask(*replicas)
+    ((slots, number, _),) = {summary(replica.result()) for replica in replicas}
+    return list(slots), number
 
 
 @on_both_stages
@@ -94,31 +88,21 @@ def test_a_quorum_waits_for_a_replica_with_a_heartbeat(stage):
 @on_both_stages
 def test_two_requests_of_one_replica_both_get_the_quorum(stage):
     lighthouse = Lighthouse(stage)
-    (first, second), (successor,) = lighthouse.members(2), lighthouse.replica(0)
+    (first, second), successor = lighthouse.members(2), lighthouse.replica(0)
     ask(first, successor)
     assert [first.wait(SHORT_S), successor.wait(SHORT_S)] == [False, False]
     ask(second)
-    assert first.result().replica_ids == successor.result().replica_ids == second.result().replica_ids
+    assert summary(first.result()) == summary(successor.result()) == summary(second.result())
 
 
 @on_both_stages
 def test_a_replica_without_heartbeats_is_dropped_after_the_timeout(stage):
     lighthouse = Lighthouse(stage, heartbeat_timeout_ms=500)
-    (survivor,), began = lighthouse.replica(0), runtime.monotonic()
+    survivor, began = lighthouse.replica(0), runtime.monotonic()
     lighthouse.hear_of(1)
+    stage.cleanup.callback(liveness.Heartbeats(survivor.client, lambda: ["0"], 0.1).close)
     assert quorum_of(survivor) == ([0], 1)
     assert runtime.monotonic() - began >= 0.5
-
-
-@on_both_stages(is_slow=True)
-def test_a_manager_sends_heartbeats_until_its_shutdown(stage):
-    survivor, other = Lighthouse(stage, heartbeat_timeout_ms=3000).members(2)
-    ask(survivor)
-    assert not survivor.wait(4.0)
-    other.shutdown()
-    assert quorum_of(survivor) == ([0], 1)
-    with pytest.raises(RuntimeError):
-        ask(other)
 
 
 @on_both_stages
@@ -155,95 +139,72 @@ def test_the_last_members_get_a_quorum_at_once_even_as_a_minority(stage):
 @on_both_stages
 def test_fewer_than_min_replicas_are_no_quorum(stage):
     lighthouse = Lighthouse(stage, min_replicas=2)
-    (first,) = lighthouse.replica(0)
+    first = lighthouse.replica(0)
     ask(first)
     assert not first.wait(SHORT_S)
-    assert quorum_of(first, *lighthouse.replica(1)) == ([0, 1], 1)
+    assert quorum_of(first, lighthouse.replica(1)) == ([0, 1], 1)
 
 
 @on_both_stages
-def test_number_and_group_change_only_after_a_failure(stage):
-    first, second = members = Lighthouse(stage).members(2)
-    seen = []
-    for is_broken in (True, False, True):
-        first.rebuild_group(broken=False)
-        second.rebuild_group(broken=is_broken)
-        seen.append((quorum_of(*members)[1], len(first.setups), len(second.setups)))
-    assert seen == [(1, 1, 1), (1, 1, 1), (2, 2, 2)]
-
-
-@on_both_stages
-def test_the_number_changes_with_the_members(stage):
+def test_the_number_changes_only_with_the_members_and_the_time_with_each_quorum(stage):
     lighthouse = Lighthouse(stage, heartbeat_timeout_ms=500)
-    (first,) = lighthouse.replica(0)
-    first.rebuild_group(broken=False)
-    assert quorum_of(first) == ([0], 1)
-    first.shutdown()
-    (second,) = lighthouse.replica(1)
-    second.rebuild_group(broken=False)
-    assert quorum_of(second) == ([1], 2)
+    first, second, seen = lighthouse.replica(0), lighthouse.replica(1), []
+    for replica in (first, first, second):
+        # Only now does the first one's heartbeat expire.
+        if replica is second:
+            stage.cleanup.callback(liveness.Heartbeats(second.client, lambda: ["1"], 0.1).close)
+        ask(replica)
+        seen.append(summary(replica.result()))
+
+    assert [quorum[:2] for quorum in seen] == [((0,), 1), ((0,), 1), ((1,), 2)]
+    assert len({created for *_, created in seen}) == 3
 
 
 @on_both_stages
-def test_a_failed_set_up_fails_only_its_own_request(stage):
-    (rank,) = Lighthouse(stage).members(1)
-    rank.fails = True
-    with pytest.raises(RuntimeError, match=r"was not set up: no connection"):
-        quorum_of(rank)
-    rank.fails = False
-    rank.rebuild_group(broken=True)
-    assert quorum_of(rank) == ([0], 2)
+def test_each_member_gets_what_all_have_sent(stage):
+    first, second = Lighthouse(stage).members(2)
+    ask(first, store_address="a:1", step=7, world_size=2, data={"group": 2**55})
+    ask(second, store_address="b:2", step=5, world_size=2, data=None)
+
+    for replica in (first, second):
+        sent = [(member.store_address, member.step, member.data) for member in replica.result().participants]
+        assert sent == [("a:1", 7, {"group": 2**55}), ("b:2", 5, None)]
 
 
 @on_both_stages
-def test_all_ranks_must_ask_and_each_meets_at_a_store_of_the_newest_replicas(stage):
-    lighthouse = Lighthouse(stage, min_replicas=3)
-    replicas = [lighthouse.replica(slot, ranks=2) for slot in range(3)]
-    *early, (last, _) = asking = [
-        (rank, step) for ranks, step in zip(replicas, (5, 7, 7), strict=True) for rank in ranks
-    ]
-    for rank, _ in asking:
-        rank.rebuild_group(broken=False)
-    for rank, step in early:
-        rank.send(step)
-    assert not replicas[0][0].wait(SHORT_S)
-    last.send(7)
-
-    (key,) = {rank.result().key for rank, _ in asking}
-    for slot, ranks in enumerate(replicas):
-        for number, rank in enumerate(ranks):
-            address = f"{HOST}:{replicas[1 + number][0].store.port}/torchft/{key}/{number}"
-            members = [number, 2 + number, 4 + number]
-            assert rank.setups == [(address, f"replica_{slot}", slot, 3, key, number, 2, members)]
+def test_a_request_that_was_left_out_stays_pending_until_its_replica_has_heartbeats_again(stage):
+    lighthouse = Lighthouse(stage, heartbeat_timeout_ms=1000, min_replicas=2)
+    late, first, second = map(lighthouse.replica, range(3))
+    ask(late)
+    assert not late.wait(1.5)
+    assert quorum_of(first, second)[0] == [1, 2]
+    assert not late.wait(SHORT_S)
+    lighthouse.hear_of(0)
+    assert quorum_of(late, first, second)[0] == [0, 1, 2]
 
 
 @on_both_stages
-def test_a_request_outlasts_a_restart_of_the_lighthouse_which_forgets_the_dead(stage):
+def test_a_client_outlasts_a_restart_of_the_lighthouse_which_forgets_the_dead(stage):
     lighthouse = Lighthouse(stage)
-    survivor, dead = lighthouse.members(2)
-    assert [quorum_of(survivor, dead)[1] for _ in range(2)] == [1, 2]
-    dead.shutdown()
+    survivor, _ = lighthouse.members(2)
     ask(survivor)
     assert not survivor.wait(SHORT_S)
     lighthouse.served.kill()
-    assert not survivor.wait(SHORT_S)
+    with pytest.raises((RuntimeError, TimeoutError)):
+        survivor.result()
     lighthouse.start()
     assert quorum_of(survivor) == ([0], 1)
 
 
 @on_both_stages
-def test_a_dead_lighthouse_fails_probes_heartbeats_and_new_managers(stage):
-    lighthouse, hasty = Lighthouse(stage), DilocoConfig(connect_timeout_s=SHORT_S)
-    client = manager.LighthouseClient(lighthouse.url, connect_timeout=timedelta(seconds=LONG_S))
+def test_a_dead_lighthouse_fails_probes_heartbeats_and_new_clients(stage):
+    lighthouse = Lighthouse(stage)
+    client = lighthouse.client()
     assert liveness.is_responding(lighthouse.url, LONG_S)
     lighthouse.served.kill()
 
     assert not liveness.is_responding(lighthouse.url, LONG_S)
-    assert not manager.send_heartbeat(lighthouse.address(0), hasty)
-    # What ``HeartbeatRelay`` handles.
     with pytest.raises((RuntimeError, TimeoutError)):
-        client.heartbeat("replica_0:run", timedelta(seconds=LONG_S))
+        client.heartbeat("0", LONG)
     with pytest.raises(RuntimeError):
-        manager.make_manager(
-            lighthouse.address(0), config=hasty, min_replicas=1, store=store.open_store(HOST), group=None
-        )
+        lighthouse.client(timedelta(seconds=SHORT_S))

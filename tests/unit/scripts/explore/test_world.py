@@ -11,7 +11,6 @@ from elastic_train.diloco.gradients.model_state import WHOLE
 from elastic_train.events import EventWriter
 from elastic_train.orchestrator import slot as slot_module
 from elastic_train.orchestrator.restart_policy import decide
-from elastic_train.replica.engines.elastic import builder
 from scripts.explore.kernel import KERNEL
 from scripts.explore.planted_bugs import planted
 from scripts.explore.schedule import CONTROLLER, Fault, Kind, Schedule, Settings, draw
@@ -68,20 +67,6 @@ def steps_served_on_leaving(schedule):
         return served, play(schedule)
 
 
-def play_with_a_failing_manager(schedule, number):
-    """Play it as if the Lighthouse were gone just when the Manager of that number is built."""
-    with simulator() as playing:
-        make_manager, numbers = builder.make_manager, itertools.count()
-
-        def make_or_fail(*arguments, **options):
-            if next(numbers) == number:
-                raise RuntimeError("transport error")
-            return make_manager(*arguments, **options)
-
-        with patch.object(builder, "make_manager", make_or_fail):
-            return playing.play(schedule)
-
-
 def play_and_list_decisions(schedule, wrong_config_in=None):
     """Also return each failed slot with its count of living others. One slot's failures count as config errors."""
     decided = []
@@ -129,15 +114,64 @@ def test_two_stalls_with_the_default_timeouts_leave_one_model(in_own_process):
 
 
 def test_a_run_that_splits_finds_that_out_and_trains_the_lost_samples_again(in_own_process):
-    outcome = in_own_process(
-        play, replace(TWO_STALLS, settings=replace(TWO_STALLS.settings, steps=120)), "silence_proves_absence", False
+    faults = (
+        Fault(kind=Kind.PAUSE, slot=1, seconds=3.0, outer_step=1, point="step", watched=1),
+        Fault(kind=Kind.PAUSE, slot=0, seconds=4.0, delay_s=2.9),
+        Fault(kind=Kind.KILL_LIGHTHOUSE),
     )
+    schedule = Schedule(0, Settings(steps=120, sync_every=5, step_s=0.1, grace_s=0.3), faults)
+
+    outcome = in_own_process(play, schedule, "a_restart_forgets_the_replicas", False)
 
     assert {violation.promise for violation in outcome.violations} == {"one_model"}
     assert len(named(outcome, "run_split")) == 1
     assert [event["cause"] for event in named(outcome, "fenced")] == ["split"]
     assert named(outcome, "run_finished")[-1]["status"] == "succeeded"
     assert named(outcome, "sync_committed")[-1]["participants"] == [0, 1]
+
+
+@pytest.mark.parametrize("kind", [Kind.SLOW, Kind.PAUSE])
+@pytest.mark.parametrize("point", ["step", "quorum", "reduce", "vote"])
+@pytest.mark.parametrize("settings", [{}, {"overlap_steps": 1}, {"gradient_steps": 120}, {"ranks": 2}], ids=str)
+def test_with_a_window_one_of_two_replicas_makes_the_first_sync_while_the_other_hangs(
+    in_own_process, kind, point, settings
+):
+    rank = settings.get("ranks", 1) - 1
+    hang = Fault(kind=kind, slot=1, rank=rank, seconds=2.5, outer_step=0, point=point, watched=1)
+
+    outcome = in_own_process(play, Schedule(0, Settings(steps=120, grace_s=0.3, **settings), (hang,)))
+
+    commits = [(event["replica"], event["participants"]) for event in named(outcome, "sync_committed")]
+    assert (outcome.violations, len(outcome.struck), named(outcome, "failure_detected")) == ([], 1, [])
+    assert (0, [0]) in commits[:4]
+    assert commits[-1][1] == [0, 1]
+
+
+def test_a_replica_that_takes_over_a_batch_is_not_late_for_that(in_own_process):
+    settings = Settings(replicas=3, steps=8, gradient_steps=8, grace_s=0.3, step_s=1.0, build_s=8.0)
+
+    outcome = in_own_process(play, Schedule(0, settings, (Fault(kind=Kind.KILL, slot=2, outer_step=1),)))
+
+    assert (outcome.violations, named(outcome, "fenced")) == ([], [])
+    assert [0, 1] in [event["participants"] for event in named(outcome, "sync_committed")]
+
+
+@pytest.mark.parametrize("settings", [{}, {"gradient_steps": 50}, {"ranks": 2, "hosts": 2}], ids=str)
+@pytest.mark.parametrize(("peers", "cut_off"), [((1,), 1), ((1, 2), 0)])
+def test_the_largest_group_goes_on_while_a_link_is_broken_and_no_replica_restarts(
+    in_own_process, settings, peers, cut_off
+):
+    cut = Fault(kind=Kind.CUT, slot=0, peers=peers, seconds=12.0, outer_step=1)
+
+    outcome = in_own_process(play, Schedule(0, Settings(replicas=3, steps=50, step_s=0.4, **settings), (cut,)))
+
+    participants = [event["participants"] for event in named(outcome, "sync_committed")]
+    assert (outcome.violations, named(outcome, "failure_detected")) == ([], [])
+    assert [(event["replica"], event["peers"]) for event in named(outcome, "link_broken")] == [
+        (cut_off, [0] if cut_off else [1, 2])
+    ]
+    assert sorted({0, 1, 2} - {cut_off}) in participants
+    assert participants[-1] == [0, 1, 2]
 
 
 def test_shrinking_leaves_the_fault_that_matters_and_the_plain_settings(in_own_process):
@@ -163,7 +197,7 @@ def test_a_joiner_that_gets_the_state_from_an_orphan_spares_the_run_a_restore(in
     assert ways == {(True, False), (False, True)}
 
 
-def test_an_interrupt_waits_for_the_commit_of_a_joiner_that_has_caught_up(in_own_process):
+def test_after_an_interrupt_a_joiner_that_has_missed_the_last_sync_makes_none_of_its_own(in_own_process):
     faults = (
         Fault(kind=Kind.KILL, slot=1, outer_step=0, point="quorum", watched=1),
         Fault(kind=Kind.INTERRUPT, point="step", watched=1),
@@ -172,8 +206,9 @@ def test_an_interrupt_waits_for_the_commit_of_a_joiner_that_has_caught_up(in_own
     outcome = in_own_process(play, Schedule(33855, Settings(steps=4, sync_every=1, build_s=0.3), faults))
 
     assert outcome.violations == []
-    assert named(outcome, "sync_committed")[-1]["participants"] == [1]
-    assert named(outcome, "checkpoint_saved")[-1]["replica"] == 1
+    interrupted = list(itertools.takewhile(lambda event: event["event"] != "run_finished", outcome.events))
+    assert {event["replica"] for event in interrupted if event["event"] == "replica_left"} == {0, 1}
+    assert {event["replica"] for event in interrupted if event["event"] == "sync_committed"} == {0}
 
 
 def test_an_interrupt_waits_for_a_replica_whose_commits_the_controller_has_not_heard_of(in_own_process):
@@ -203,12 +238,13 @@ def test_a_lone_replica_with_bad_updates_writes_its_commit_and_the_run_goes_on_f
 
 def test_a_drained_replica_does_not_rely_on_a_finished_one_whose_death_is_unnoticed(in_own_process):
     faults = (
-        Fault(kind=Kind.MUTE, seconds=6.0, peers=(1,), outer_step=2, point="vote"),
+        Fault(kind=Kind.SLOW, slot=1, seconds=1.2, outer_step=2, point="step", watched=1),
+        Fault(kind=Kind.STALL_DISK, seconds=1.5),
+        Fault(kind=Kind.KILL, outer_step=3, delay_s=0.01),
         Fault(kind=Kind.DRAIN, slot=1),
-        Fault(kind=Kind.KILL, delay_s=0.3),
     )
 
-    outcome = in_own_process(play, Schedule(0, Settings(steps=3, gradient_steps=3), faults))
+    outcome = in_own_process(play, Schedule(0, Settings(steps=3, gradient_steps=3, grace_s=0.3), faults))
 
     assert (outcome.violations, named(outcome, "replica_finished")[0]["replica"]) == ([], 0)
     assert [(event["replica"], event["outer_step"]) for event in named(outcome, "checkpoint_saved")[:1]] == [(1, 2)]
@@ -291,15 +327,6 @@ def test_an_idle_replica_that_loses_one_actor_writes_the_end_on_all_its_hosts(in
     assert [event["status"] for event in named(outcome, "run_finished")] == ["succeeded"]
 
 
-def test_a_joiner_that_cannot_build_its_manager_fails_with_a_comm_error(in_own_process):
-    schedule = Schedule(0, Settings(steps=40), (Fault(kind=Kind.KILL, slot=1, outer_step=1),))
-
-    outcome = in_own_process(play_with_a_failing_manager, schedule, 2)
-
-    causes = [event["cause"] for event in named(outcome, "failure_detected")]
-    assert (outcome.violations, causes) == ([], ["signal", "comm_error"])
-
-
 def test_a_nan_beside_an_overlapped_sync_does_not_spoil_that_commit(in_own_process):
     settings = Settings(replicas=1, steps=9, sync_every=3, overlap_steps=2)
 
@@ -322,20 +349,22 @@ def test_no_joiner_trains_on_while_a_restore_waits_for_its_backoff(in_own_proces
     settings = Settings(steps=4, gradient_steps=4, chunk_s=0.0)
     cuts = [Fault(kind=Kind.CUT, slot=1, seconds=tenths / 10, peers=(0,), outer_step=2) for tenths in range(148, 160)]
 
-    outcomes = [in_own_process(play, Schedule(0, settings, (cut,))) for cut in cuts]
+    # As if only the collectives were cut, which no probe finds.
+    outcomes = [in_own_process(play, Schedule(0, settings, (cut,)), "no_replica_sits_out", False) for cut in cuts]
 
-    assert [outcome.violations for outcome in outcomes] == [[]] * len(cuts)
+    texts = [violation.text for outcome in outcomes for violation in outcome.violations]
+    assert [text for text in texts if not re.search("still wait|broken link|a partition", text)] == []
     assert 2 in {len(named(outcome, "run_restored")) for outcome in outcomes}
 
 
 def test_a_replica_that_leaves_while_it_catches_up_serves_the_state_that_it_has_kept(in_own_process):
     faults = (
-        Fault(kind=Kind.KILL, slot=1, outer_step=1),
-        Fault(kind=Kind.LOSE_ANSWERS, slot=1, peers=(0,), point="vote", watched=1, skips=1, seconds=0.01),
+        Fault(kind=Kind.SLOW, slot=1, seconds=1.2, outer_step=1, point="step", watched=1),
         Fault(kind=Kind.INTERRUPT, point="fenced", watched=1),
     )
+    settings = Settings(steps=19, gradient_steps=19, grace_s=0.3)
 
-    served, outcome = in_own_process(steps_served_on_leaving, Schedule(0, Settings(steps=9, gradient_steps=9), faults))
+    served, outcome = in_own_process(steps_served_on_leaving, Schedule(0, settings, faults))
 
     assert (outcome.violations, served[1]) == ([], named(outcome, "fenced")[0]["outer_step"])
 
