@@ -150,6 +150,15 @@ def test_a_replica_that_starts_late_does_not_set_the_head_back():
     assert (log.head, holders(log)) == (FIRST, [0])
 
 
+@pytest.mark.parametrize(("number", "slots"), [(0, [0, 1]), (1, [1])], ids=["sent again", "new"])
+def test_only_a_new_report_of_an_earlier_commit_makes_a_replica_no_holder(number, slots):
+    log = holding(START, START)
+    vote(log, 0)
+    vote(log, 1)
+    log.report(Holding(Member(0, 0), log.epoch, START, number))
+    assert holders(log) == slots
+
+
 def test_the_log_forgets_its_oldest_commits(monkeypatch):
     monkeypatch.setattr(commit_log, "_KEPT_COMMITS", 2)
     log = holding(START)

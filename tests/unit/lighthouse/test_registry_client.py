@@ -137,7 +137,7 @@ def test_the_order_of_the_retired_outlives_the_registry(keep, server: RegistrySe
 MEMBER = {"slot": 1, "incarnation": 0}
 GOOD_REQUEST = MEMBER | {"host": "a", "at_least": 0, "at_most": None, "count": 1, "among": None, "avoid": []}
 GOOD_STATE = MEMBER | {"commit": [1, 5], "state_hash": 1, "host": "a b.é", "load": 0}
-GOOD_HOLDING = {"member": [1, 0], "epoch": [0, 1], "commit": [1, 5]}
+GOOD_HOLDING = {"member": [1, 0], "epoch": [0, 1], "commit": [1, 5], "number": 1}
 GOOD_VOTE = GOOD_HOLDING | {"parent": [0, 0], "participants": 1, "state_hash": None, "gives_up": False}
 GOOD_WAIT = {"member": [1, 0], "rank": 0, "waited_s": None}
 GOOD_LINKS = {"member": [1, 0], "rank": 0, "unreached": []}

@@ -22,7 +22,7 @@ from tests.support.mutations import changed, damaged, fuzz
 
 MEMBER = {"slot": 1, "incarnation": 2}
 PEER = MEMBER | {"addresses": ["http://127.0.0.1:1"]}
-HOLDING = {"member": [1, 2], "epoch": [0, 1], "commit": [3, 7]}
+HOLDING = {"member": [1, 2], "epoch": [0, 1], "commit": [3, 7], "number": 1}
 REQUESTS = {
     "/register": PEER,
     "/suspect": MEMBER,

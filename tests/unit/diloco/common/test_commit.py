@@ -16,7 +16,7 @@ from elastic_train.diloco.common.quorum import Quorum
 from elastic_train.diloco.common.reports import classify
 from elastic_train.diloco.engine import SyncFailed
 from elastic_train.futures import in_daemon_thread
-from elastic_train.lighthouse.members import CommitId, Member, Outcome, RegistryStart, Vote
+from elastic_train.lighthouse.members import CommitId, Member, Outcome, RegistryStart, ReplicaProgress, Vote
 from elastic_train.lighthouse.registry import Registry, RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.tensors.hashes import combine
@@ -288,6 +288,22 @@ def test_a_replica_asks_a_restarted_registry_again(keep, has_committed):
     assert outcomes(waiting, *([] if has_committed else [run.vote(1)]))[0] is COMMITTED
     assert run.held() == [CHILD] * 2
     assert run.replicas[0][0].doubts == [(NEWEST + 1, "commit")]
+
+
+def test_a_replica_still_holds_the_head_after_its_link_has_reconnected(keep):
+    run = Run(keep)
+    assert outcomes(run.vote(0), run.vote(1)) == [COMMITTED] * 2
+    epoch, clients = run.registry.state.epoch, [ranks[0].held.registry for ranks in run.replicas]
+    for slot, client in enumerate(clients):
+        assert client.register(slot, 0, ["http://a:1"])
+        client.report_progress(slot, ReplicaProgress(0, CHILD.outer_step, at_sync=False, left=False, is_member=True))
+
+    run.server.close()
+    keep(RegistryServer(HOST, int(run.server.url.rpartition(":")[2]), TOKEN, registry=run.registry))
+
+    for client in clients:
+        wait_until(client.refresh)
+    assert (run.registry.state.epoch, run.registry.awaited()) == (epoch, list(run.members))
 
 
 def test_a_silent_registry_fails_the_sync_and_no_rank_takes_a_state(keep):
