@@ -197,13 +197,13 @@ def test_a_joiner_that_gets_the_state_from_an_orphan_spares_the_run_a_restore(in
     assert ways == {(True, False), (False, True)}
 
 
-def test_after_an_interrupt_a_joiner_that_has_missed_the_last_sync_makes_none_of_its_own(in_own_process):
+def test_after_an_interrupt_a_replica_that_has_missed_the_last_sync_makes_none_of_its_own(in_own_process):
     faults = (
-        Fault(kind=Kind.KILL, slot=1, outer_step=0, point="quorum", watched=1),
-        Fault(kind=Kind.INTERRUPT, point="step", watched=1),
+        Fault(kind=Kind.SLOW, slot=1, seconds=1.2, outer_step=0, point="step", watched=1),
+        Fault(kind=Kind.INTERRUPT),
     )
 
-    outcome = in_own_process(play, Schedule(33855, Settings(steps=4, sync_every=1, build_s=0.3), faults))
+    outcome = in_own_process(play, Schedule(0, Settings(grace_s=0.3), faults))
 
     assert outcome.violations == []
     interrupted = list(itertools.takewhile(lambda event: event["event"] != "run_finished", outcome.events))
@@ -346,11 +346,15 @@ def test_a_late_replica_does_not_finish_with_a_nan_in_its_snapshot(in_own_proces
 
 
 def test_no_joiner_trains_on_while_a_restore_waits_for_its_backoff(in_own_process):
-    settings = Settings(steps=4, gradient_steps=4, chunk_s=0.0)
-    cuts = [Fault(kind=Kind.CUT, slot=1, seconds=tenths / 10, peers=(0,), outer_step=2) for tenths in range(148, 160)]
+    settings = Settings(steps=8, gradient_steps=8, chunk_s=0.0, checkpoint_interval=2)
+    # Only a second restore has a backoff.
+    kills = (Fault(kind=Kind.KILL, outer_step=4, point="step"), Fault(kind=Kind.KILL, slot=1))
+    cuts = [Fault(kind=Kind.CUT, slot=1, seconds=tenths / 10, peers=(0,), outer_step=7) for tenths in range(144, 156)]
 
     # As if only the collectives were cut, which no probe finds.
-    outcomes = [in_own_process(play, Schedule(0, settings, (cut,)), "no_replica_sits_out", False) for cut in cuts]
+    outcomes = [
+        in_own_process(play, Schedule(0, settings, (*kills, cut)), "no_replica_sits_out", False) for cut in cuts
+    ]
 
     texts = [violation.text for outcome in outcomes for violation in outcome.violations]
     assert [text for text in texts if not re.search("still wait|broken link|a partition", text)] == []
