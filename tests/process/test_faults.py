@@ -100,7 +100,7 @@ def test_peers_of_a_rank_that_stops_in_the_reduction_give_it_up_and_commit_once_
     assert (failure["replica"], failure["cause"]) == (2, "hang")
     assert "state: T (stopped)" in stacks_of(run, failure)
 
-    # The operation's timeout frees them. But only its end proves that it will not commit that step by itself.
+    # The operation's timeout frees them. But without a grace window they wait for a member until it is dead.
     for slot in (0, 1):
         retried = named(run, "sync_retried", replica=slot, outer_step=2)[0]
         (committed,) = named(run, "sync_committed", replica=slot, outer_step=2)

@@ -11,7 +11,7 @@ from scripts.check_samples import faults, read_run
 from tests.process.conftest import after_import
 from tests.support.event_logs import check_invariants, named
 from tests.support.loaders import write_records
-from tests.support.whole_runs import as_flags
+from tests.support.whole_runs import as_flags, wait_for_joint_commit, wake
 
 END_S = 240
 CONFIG = "llama3_tiny.toml"
@@ -153,7 +153,7 @@ def test_bad_gradients_change_no_step_and_the_last_replica_trains_for_the_retire
 
 
 @pytest.mark.slow
-def test_shards_experts_and_masked_labels_train_as_one_process(launch, tmp_path):
+def test_shards_experts_and_masked_labels_train_as_one_process_through_lost_registries_and_a_kill(launch, tmp_path):
     tokenizer = shutil.copytree(ensure_corpus().tokenizer, tmp_path / "tokenizer")
     (tokenizer / "chat_template.jinja").write_text(TEMPLATE)
     chats = [
@@ -172,13 +172,56 @@ def test_shards_experts_and_masked_labels_train_as_one_process(launch, tmp_path)
         # So the survivor waits for the return.
         "lighthouse.min_replicas": 2,
         "diloco.bucket_mb": 1,
-        "faults.at": ["1.1@4/vote:kill"],
+        "recovery.silence_timeout_s": 100,
+        # The registry dies a moment after the point. Replica 1 stays there until the next one has started.
+        "faults.at": [
+            *("0.0@2/vote:lighthouse", "1.0@2/vote:stop"),
+            *("0.0@4/commit:lighthouse", "1.0@4/commit:stop"),
+            "1.1@6/vote:kill",
+        ],
     }
     run, alone = start(launch, common | replicas), start_alone(launch, common)
+    for restarts in (1, 2):
+        run.wait_for_event("lighthouse_started", END_S, lambda event, restarts=restarts: event["restarts"] == restarts)
+        wake(run, replica=1)
 
     check_curves(run, alone, rel=1e-4)
     assert named(run, "sync_committed")[-1]["participants"] == [0, 1]
     assert not named(run, "fenced")
+
+    # The new registry completes the open vote, and keeps the commit that the old one has decided.
+    assert [event["outcome"] for event in named(run, "doubt_settled", replica=0)][:1] == ["commit"]
+    (kill,) = named(run, "fault_injected", kind="kill")
+    setbacks = named(run, "sync_retried", "failure_detected", "heal_started", "run_restored")
+    assert [event for event in setbacks if event["t"] < kill["t"]] == []
+
+
+@pytest.mark.slow
+def test_with_a_grace_window_the_others_train_the_batch_of_a_stopped_replica_until_it_returns(launch):
+    common = batch_of(6, steps=100_000) | {"validation.holdout": 0, "lr_scheduler.total_steps": 100_000}
+    # Only the window can end the wait: each other timeout is longer than the test waits.
+    patient = {"recovery.silence_timeout_s": 400, "diloco.timeout_s": 500, "recovery.hang_timeout_s": 2000}
+    replicas = GRADIENTS | {
+        "training.global_batch_size": 2,
+        "training.dataloader.log_samples": True,
+        "diloco.sync_every": 5,
+        "diloco.grace_s": 4,
+        "debug.min_step_s": 0.3,
+        "faults.at": ["2.0@4:stop"],
+    }
+    run = start(launch, common | patient | replicas)
+    wait_for_joint_commit(run, run.wait_for_event("fault_injected", END_S)["seq"], slots=(0, 1))
+    wake(run, replica=2)
+    wait_for_joint_commit(run, run.wait_for_event("heal_finished", END_S)["seq"], slots=(0, 1, 2))
+    run.process.send_signal(signal.SIGTERM)
+    assert run.wait(END_S) == 130, run.tail()
+
+    check_invariants(run)
+    assert named(run, "failure_detected") == []
+    assert faults(read_run(run.run_dir)) == []
+    alone = start_alone(launch, common | {"training.steps": max(curve(run))})
+    check_success(alone)
+    assert curve(run) == pytest.approx(curve(alone), rel=1e-4)
 
 
 @pytest.mark.slow

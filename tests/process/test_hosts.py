@@ -7,6 +7,7 @@ import contextlib
 import json
 import os
 import signal
+import subprocess
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
@@ -36,6 +37,7 @@ pytestmark = pytest.mark.slow
 END_S = 300
 LEAVE_S = 30.0
 SOON = ("--recovery.host_timeout_s", "6", "--recovery.isolation_timeout_s", "13", "--scheduler.cool_down_s", "5")
+IMPATIENT = as_flags(dict.fromkeys(("diloco.timeout_s", "diloco.connect_timeout_s", "peer_ckpt.idle_timeout_s"), 3))
 
 USERS_CONFIG = """
 Host one
@@ -222,26 +224,49 @@ def test_a_bad_link_costs_time_and_a_replica_that_is_cut_off_ends_itself_and_com
     check_invariants(run)
 
 
+@contextlib.contextmanager
+def broken_link(network: HostNetwork, one: str, other: str) -> Iterator[None]:
+    """Silently drop all packets between two hosts, within the block. Each still reaches all others."""
+
+    def change_rules(verb: str) -> None:
+        for source, target in ((one, other), (other, one)):
+            command = ("ip", "-n", network.middle.name, "rule", verb, "from", source, "to", target, "blackhole")
+            subprocess.run(command, check=True, timeout=LEAVE_S)
+
+    change_rules("add")
+    yield
+    change_rules("del")
+
+
 @pytest.mark.timeout(2 * END_S)
-def test_replicas_that_reach_the_controller_but_not_each_other_keep_one_model(
+@pytest.mark.parametrize(
+    "network", [pytest.param(2, marks=pytest.mark.extended), 3], indirect=True, ids=["two hosts", "three hosts"]
+)
+def test_one_end_of_a_broken_link_sits_out_until_the_link_returns_and_no_replica_restarts(
     network: HostNetwork, launch: OnHosts
 ) -> None:
-    timeouts = dict.fromkeys(("diloco.timeout_s", "diloco.connect_timeout_s", "peer_ckpt.idle_timeout_s"), 3)
-    run = launch(*as_flags(timeouts), "--diloco.max_retries", "1", *LOGS_SAMPLES)
-    wait_for_joint_commit(run)
+    slots = range(len(network.hosts))
+    run = launch(*IMPATIENT, "--orchestrator.replicas", str(len(slots)), *LOGS_SAMPLES)
+    wait_for_joint_commit(run, slots=slots)
+    hosts = {event["replica"]: event["hosts"][0] for event in named(run, "allocation_granted")}
 
-    with network.partitioned():
-        # Both live, so neither goes on. Then one gives up, and only its end lets the other commit.
-        alone = run.wait_for_event("sync_committed", END_S, lambda event: len(event["participants"]) == 1)
-        failure = run.wait_for_event("failure_detected", END_S)
-        assert (failure["replica"], failure["cause"]) == (1 - alone["replica"], "comm_error")
-        assert {event["replica"] for event in named(run, "sync_retried") if event["t"] < alone["t"]} == {0, 1}
-        assert named(run, "heal_finished") == []
+    with broken_link(network, hosts[0], hosts[1]):
+        broken = run.wait_for_event("link_broken", END_S)
+        outside = broken["replica"]
+        assert outside in (0, 1)
+        assert (broken["peers"], broken["peer_hosts"]) == ([1 - outside], [hosts[1 - outside]])
+        # It stays outside, and does not fail the others' next sync again.
+        others = [slot for slot in slots if slot != outside]
+        wait_for_joint_commit(run, broken["seq"], slots=others)
+        settled = run.events()[-1]["seq"]
+        for _ in range(3):
+            wait_for_joint_commit(run, run.events()[-1]["seq"], slots=others)
+        assert [event for event in named(run, "sync_retried") if event["seq"] > settled] == []
 
-    wait_for_joint_commit(run, run.wait_for_event("joined", END_S)["seq"])
+    wait_for_joint_commit(run, settled, slots=slots)
     stop_with_one_model(run)
-    assert {event["replica"] for event in named(run, "failure_detected")} == {failure["replica"]}
-    assert named(run, "allocation_lost") == []
+    assert named(run, "link_broken") == [broken]
+    assert named(run, "failure_detected", "allocation_lost") == []
 
 
 @pytest.mark.extended

@@ -1,16 +1,46 @@
-"""The Lighthouse is lost and comes back, and no replica fails because of it."""
+"""The Lighthouse of a whole run: its loss, its page, and an external one in its place."""
 
 import os
+import re
 import signal
+from typing import NamedTuple
+from urllib.request import ProxyHandler, build_opener
 
 import pytest
+from torchft.coordination import LighthouseServer
 
 from scripts.testbed.launched_run import LaunchedRun
 from tests.process.conftest import Launch
 from tests.support.event_logs import check_invariants, named
-from tests.support.whole_runs import inject
+from tests.support.whole_runs import (
+    LEISURELY,
+    LOGS_SAMPLES,
+    as_flags,
+    inject,
+    stop_with_one_model,
+    wait_for_joint_commit,
+    wake,
+)
 
 END_S = 280
+# The watchdog waits longer than the tests do.
+PATIENT_PAIR = {"orchestrator.replicas": 2, "training.steps": 100000, "recovery.silence_timeout_s": 400}
+
+
+class ShownReplica(NamedTuple):
+    step: int
+    kill_button: str
+
+
+def fetch(url: str, data: bytes | None = None) -> str:
+    with build_opener(ProxyHandler({})).open(url, data, timeout=END_S) as response:
+        return response.read().decode()
+
+
+def read_page(address: str) -> dict[int, ShownReplica]:
+    """Return the members of the last quorum, by slot."""
+    members = re.findall(r'<b>replica_(\d+).*?Step: (\d+).*?hx-post="(.*?)"', fetch(f"{address}/status"), re.DOTALL)
+    return {int(slot): ShownReplica(int(step), address + path) for slot, step, path in members}
 
 
 def wait_for_commit(run: LaunchedRun, outer_step: int) -> None:
@@ -63,3 +93,50 @@ def test_a_killed_or_hung_lighthouse_is_restarted_also_while_a_replica_recovers(
     steps = [e["outer_step"] for e in named(run, "sync_committed", replica=0)]
     (left,) = named(run, "replica_left", replica=0)
     assert steps == list(range(1, left["outer_step"] + 1))
+
+
+@pytest.mark.slow
+def test_the_page_shows_the_outer_steps_and_its_button_kills_a_hung_replica_and_a_healthy_one(launch: Launch) -> None:
+    run = launch(
+        "llama3_tiny.toml", *as_flags(PATIENT_PAIR), *LEISURELY, *LOGS_SAMPLES, "--faults.at", '["1.0@11:hang"]'
+    )
+    run.wait_for_event("fault_injected", END_S)
+    wait_for_commit(run, 3)
+    address = named(run, "lighthouse_started")[0]["address"]
+    # With these they came to the last quorum, which has made outer step 3.
+    assert {slot: shown.step for slot, shown in read_page(address).items()} == {0: 2, 1: 2}
+
+    for slot in (1, 0):
+        assert fetch(read_page(address)[slot].kill_button, b"") == "the replica is being ended\n"
+        joined = run.wait_for_event("joined", END_S, lambda event, slot=slot: event["replica"] == slot)
+        wait_for_joint_commit(run, joined["seq"])
+
+    stop_with_one_model(run)
+    failures = named(run, "failure_detected")
+    assert [(event["replica"], event["signal"]) for event in failures] == [(1, "SIGKILL"), (0, "SIGKILL")]
+    assert len([note for note in named(run, "note") if "is killed, as requested" in note["text"]]) == 2
+
+
+@pytest.mark.slow
+def test_with_an_external_lighthouse_a_run_goes_on_without_a_stopped_replica_and_a_killed_one_and_both_return(
+    launch: Launch, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> None:
+    server = LighthouseServer(bind="127.0.0.1:0", min_replicas=1, join_timeout_ms=60_000, heartbeat_timeout_ms=2000)
+    request.addfinalizer(server.shutdown)
+    address = f"http://127.0.0.1:{server.address().rpartition(':')[2]}"
+    monkeypatch.setenv("TORCHFT_LIGHTHOUSE", address)
+    run = launch(
+        "llama3_tiny.toml", *as_flags(PATIENT_PAIR), *LEISURELY, *LOGS_SAMPLES, "--faults.at", '["1.0@5:stop"]'
+    )
+
+    wait_for_joint_commit(run, run.wait_for_event("fault_injected", END_S)["seq"], slots=[0])
+    assert list(read_page(address)) == [0]
+    wake(run, replica=1)
+    wait_for_joint_commit(run, run.events()[-1]["seq"])
+    assert named(run, "failure_detected") == []
+
+    inject(run, "kill", replica=0)
+    joined = run.wait_for_event("joined", END_S, lambda event: event["incarnation"] == 1)
+    wait_for_joint_commit(run, joined["seq"])
+    stop_with_one_model(run)
+    assert [event["replica"] for event in named(run, "failure_detected")] == [0]

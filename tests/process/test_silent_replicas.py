@@ -1,18 +1,15 @@
 """Real runs in which a replica or the controller falls silent at the worst moment."""
 
-import os
-import signal
-
 import psutil
 import pytest
 
 from elastic_train.replica.checkpoint.storage import checkpoints_in
-from scripts.testbed.launched_run import LaunchedRun, process_of_rank
+from scripts.testbed.launched_run import process_of_rank
 from tests.process.conftest import Launch
 from tests.support.controller_jobs import last_commit
 from tests.support.event_logs import named
 from tests.support.waiting import wait_until
-from tests.support.whole_runs import LOGS_SAMPLES, as_flags, stop_with_one_model, wait_for_joint_commit
+from tests.support.whole_runs import LOGS_SAMPLES, as_flags, stop_with_one_model, wait_for_joint_commit, wake
 
 pytestmark = pytest.mark.slow
 
@@ -21,36 +18,29 @@ GONE_S = 25
 ENDLESS = {"orchestrator.replicas": 2, "training.steps": 100000}
 
 
-def lone_commits(run: LaunchedRun) -> list[int]:
-    return [commit["outer_step"] for commit in named(run, "sync_committed") if len(commit["participants"]) == 1]
-
-
 def test_two_replicas_that_stall_one_after_the_other_never_commit_alone(launch: Launch) -> None:
-    # Each stall outlasts the Lighthouse's patience and the guard's question, but not the watchdog's.
-    timeouts = {"lighthouse.heartbeat_timeout_ms": 1000, "recovery.silence_timeout_s": 80}
-    run = launch("llama3_tiny.toml", *as_flags(ENDLESS | timeouts | {"diloco.sync_every": 10}), *LOGS_SAMPLES)
-    wait_for_joint_commit(run)
-    pids = [process_of_rank(run.events(), replica, 0).pid for replica in (0, 1)]
+    # Each stall outlasts the timeouts of the Lighthouse and of the sync, but not the watchdog's.
+    timeouts = {
+        "lighthouse.heartbeat_timeout_ms": 1000,
+        "diloco.connect_timeout_s": 4,
+        "diloco.timeout_s": 5,
+        "recovery.silence_timeout_s": 80,
+    }
+    stall = {"diloco.sync_every": 10, "faults.at": '["1.0@15:stop"]'}
+    run = launch("llama3_tiny.toml", *as_flags(ENDLESS | timeouts | stall), *LOGS_SAMPLES)
 
-    def wait_until_alone(slot: int) -> None:
-        """Wait until the replica has had a quorum of its own, and has decided on it."""
-        log = run.run_dir / "logs" / f"replica_{slot}" / "rank_0.log"
-        begin, refusal = log.stat().st_size, f"this sync lacks replica {1 - slot}".encode()
-        run.wait_until(lambda: refusal in log.read_bytes()[begin:] or bool(lone_commits(run)), END_S)
+    def wait_until_kept_waiting(slot: int, after: int) -> int:
+        return run.wait_for_event("wait_started", END_S, lambda e: e["replica"] == slot and e["seq"] > after)["seq"]
 
-    try:
-        os.kill(pids[1], signal.SIGSTOP)
-        wait_until_alone(0)
-        os.kill(pids[0], signal.SIGSTOP)
-        os.kill(pids[1], signal.SIGCONT)
-        wait_until_alone(1)
-    finally:
-        for pid in pids:
-            os.kill(pid, signal.SIGCONT)
+    waiting = wait_until_kept_waiting(0, run.wait_for_event("fault_injected", END_S)["seq"])
+    psutil.Process(process_of_rank(run.events(), 0, 0).pid).suspend()
+    wake(run, replica=1)
+    waiting = wait_until_kept_waiting(1, waiting)
+    wake(run, replica=0)
 
-    assert lone_commits(run) == []
-    wait_for_joint_commit(run, run.events()[-1]["seq"])
+    wait_for_joint_commit(run, waiting)
     stop_with_one_model(run)
+    assert [commit for commit in named(run, "sync_committed") if commit["participants"] != [0, 1]] == []
     assert named(run, "failure_detected", "fenced") == []
 
 

@@ -5,12 +5,18 @@ import signal
 from pathlib import Path
 
 import pytest
-from torchft.coordination import LighthouseServer
 
-from scripts.testbed.launched_run import process_of_rank
 from tests.process.conftest import CustomizePython, Launch
 from tests.support.event_logs import check_invariants, named, newest_commit
-from tests.support.whole_runs import LEISURELY, inject
+from tests.support.whole_runs import (
+    LEISURELY,
+    LOGS_SAMPLES,
+    as_flags,
+    inject,
+    stop_with_one_model,
+    wait_for_joint_commit,
+    wake,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -43,21 +49,16 @@ def test_no_sync_waits_for_a_replica_that_is_known_to_be_dead(launch: Launch) ->
 
 
 @pytest.mark.extended
-def test_a_slower_member_is_waited_for_quietly_beyond_the_join_timeout(
-    launch: Launch, request: pytest.FixtureRequest
-) -> None:
-    # Shorter than the 5 s before a wait is logged, and longer than the members' requests lie apart on busy cores.
-    # Otherwise the next quorums lack other members too, and more waits are logged.
-    server = LighthouseServer(bind="127.0.0.1:0", min_replicas=1, join_timeout_ms=2000, heartbeat_timeout_ms=60_000)
-    request.addfinalizer(server.shutdown)
-    impatient = ("--lighthouse.address", f"http://127.0.0.1:{server.address().rpartition(':')[2]}")
+def test_a_slower_member_is_waited_for_quietly_beyond_the_join_timeout(launch: Launch) -> None:
+    # Shorter than the 5 s before a wait is logged.
+    impatient = ("--lighthouse.join_timeout_ms", "2000")
     short = ("--training.steps", "10", "--diloco.sync_every", "10", "--orchestrator.procs_per_replica", "2")
     # Its rank 0 lives on and answers, but gets no further.
     held_up = ("--faults.at", '["2.1@8:stop"]', "--recovery.silence_timeout_s", "60")
     run = launch("llama3_tiny.toml", *impatient, *short, *held_up)
     for slot in (0, 1):
         run.wait_for_event("wait_started", END_S, lambda event, slot=slot: event["replica"] == slot)
-    os.kill(run.wait_for_event("procs_started", END_S, lambda event: event["replica"] == 2)["pids"][1], signal.SIGCONT)
+    wake(run, replica=2, rank=1)
     assert run.wait(END_S) == 0, run.tail()
     assert [event["participants"] for event in named(run, "quorum_changed", "sync_committed")] == [[0, 1, 2]] * 6
     assert named(run, "sync_retried") == []
@@ -86,6 +87,7 @@ def test_a_replica_that_is_late_at_the_start_goes_on_building_and_joins(
     assert named(run, "failure_detected") == []
 
 
+@pytest.mark.extended
 def test_with_a_grace_window_the_others_go_on_without_a_stopped_replica_which_counts_again(
     launch: Launch,
 ) -> None:
@@ -99,12 +101,11 @@ def test_with_a_grace_window_the_others_go_on_without_a_stopped_replica_which_co
         return run.wait_for_event("sync_committed", END_S, matches)["outer_step"]
 
     commit_of([0, 1, 2], 0)
-    # In an inner step: a replica that stops inside a sync holds that sync up.
     inject(run, "stop", replica=2)
     run.wait_for_event("fault_injected", END_S)
     stopped = newest_commit(run)
     without = commit_of([0, 1], stopped + 1)
-    os.kill(process_of_rank(run.events(), 2, 0).pid, signal.SIGCONT)
+    wake(run, replica=2)
     commit_of([0, 1, 2], without)
     run.process.terminate()
     assert run.wait(END_S) == 130, run.tail()
@@ -114,3 +115,22 @@ def test_with_a_grace_window_the_others_go_on_without_a_stopped_replica_which_co
     assert 2 in [event["replica"] for event in named(run, "caught_up", "heal_finished")]
     last = newest_commit(run)
     assert named(run, "checkpoint_saved")[-1]["outer_step"] == last
+
+
+def test_with_a_grace_window_one_of_two_replicas_commits_the_first_sync_in_which_the_other_has_stopped(
+    launch: Launch,
+) -> None:
+    # Only the window can end the wait: each other timeout is longer than the test waits.
+    patient = {"recovery.silence_timeout_s": 400, "diloco.timeout_s": 500, "recovery.hang_timeout_s": 2000}
+    window = {"orchestrator.replicas": 2, "diloco.grace_s": 4, "faults.at": '["1.0@1/reduce:stop"]'}
+    run = launch("llama3_tiny.toml", *ENDLESS, *as_flags(patient | window), *LOGS_SAMPLES)
+
+    first = run.wait_for_event("sync_committed", END_S)
+    assert (first["outer_step"], first["participants"]) == (1, [0])
+    (retried,) = named(run, "sync_retried")
+    assert "replica 1 kept the others waiting for diloco.grace_s" in retried["error"]
+
+    wake(run, replica=1)
+    wait_for_joint_commit(run)
+    stop_with_one_model(run)
+    assert named(run, "failure_detected") == []

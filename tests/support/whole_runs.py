@@ -4,10 +4,12 @@ import json
 import signal
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
-from scripts.testbed.launched_run import LaunchedRun
+import psutil
+
+from scripts.testbed.launched_run import LaunchedRun, process_of_rank
 from tests.support.event_logs import check_invariants, named, newest_commit
 from tests.support.paths import ROOT
 
@@ -30,6 +32,13 @@ def inject(run: LaunchedRun, kind: str, *, replica: int, rank: int = 0) -> None:
     assert reply.returncode == 0, reply.stdout + reply.stderr
 
 
+def wake(run: LaunchedRun, *, replica: int, rank: int = 0) -> None:
+    """End a fault of kind ``stop``. Its event comes before the stop, so an early SIGCONT would be lost."""
+    process = psutil.Process(process_of_rank(run.events(), replica, rank).pid)
+    run.wait_until(lambda: process.status() == psutil.STATUS_STOPPED, _COMMIT_S)
+    process.resume()
+
+
 def wait_for_losses(run: LaunchedRun, timeout_s: float) -> dict[int, float]:
     """Wait until the run has succeeded. Return its evaluated losses by inner step, the oldest first."""
     assert run.wait(timeout_s) == 0, run.tail()
@@ -38,13 +47,13 @@ def wait_for_losses(run: LaunchedRun, timeout_s: float) -> dict[int, float]:
     return {event["inner_step"]: event["loss"] for event in evaluations}
 
 
-def wait_for_joint_commit(run: LaunchedRun, after: int = 0) -> None:
-    """Wait until replicas 0 and 1 have each logged a commit of both, after the event with that ``seq``."""
-    for slot in (0, 1):
+def wait_for_joint_commit(run: LaunchedRun, after: int = 0, *, slots: Sequence[int] = (0, 1)) -> None:
+    """Wait until these replicas have each logged a commit of just them, after the event with that ``seq``."""
+    for slot in slots:
         run.wait_for_event(
             "sync_committed",
             _COMMIT_S,
-            lambda e, slot=slot: e["replica"] == slot and e["participants"] == [0, 1] and e["seq"] > after,
+            lambda e, slot=slot: e["replica"] == slot and e["participants"] == list(slots) and e["seq"] > after,
         )
 
 
