@@ -334,9 +334,9 @@ def test_a_slow_replica_is_waited_for_if_it_alone_has_the_last_commit(tmp_path: 
 
 
 @pytest.mark.parametrize(
-    ("grace_s", "participants", "waits"), [(1.0, [0, 1], False), (1.0, [0, 1, 2], True), (None, [0, 1], True)]
+    ("grace_s", "participants", "waits"), [(1.0, [0, 1], False), (1.0, [0, 1, 2], True), (None, [0, 1], False)]
 )
-def test_the_write_does_not_wait_for_a_replica_that_the_majority_has_left_out(
+def test_the_write_does_not_wait_for_a_replica_that_the_others_have_left_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, grace_s, participants, waits
 ) -> None:
     config = dataclasses.replace(CONFIG, diloco=dataclasses.replace(CONFIG.diloco, grace_s=grace_s))
