@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
 from elastic_train import runtime
-from elastic_train.lighthouse.members import CommitId, Epoch, Holding, Member, Outcome, Verdict, Vote
+from elastic_train.lighthouse.members import CommitId, CommitOutcome, Epoch, Holding, Member, Verdict, Vote
 
 logger = logging.getLogger(__name__)
 
@@ -75,15 +75,15 @@ class CommitLog:
         if self._has(vote.commit):
             if vote.state_hash is not None and vote.commit == self.head:
                 self.holders.add(vote.member)
-            return _answered(Outcome.COMMITTED)
+            return _answered(CommitOutcome.COMMITTED)
         if vote.parent != self.head:
-            return _answered(Outcome.STALE)
+            return _answered(CommitOutcome.STALE)
         attempt, answer = self._attempts.setdefault(vote.commit, _Attempt()), runtime.Future[Verdict]()
         attempt.answers.append(answer)
         if vote.state_hash is not None:
             attempt.hashes[vote.member] = vote.state_hash
         if vote.gives_up:
-            attempt.refusal = attempt.refusal or Verdict(Outcome.ABORTED)
+            attempt.refusal = attempt.refusal or Verdict(CommitOutcome.ABORTED)
         if attempt.refusal is None and len(attempt.hashes) == vote.participants:
             self._decide(vote.commit, attempt)
         if attempt.refusal is not None:
@@ -95,9 +95,9 @@ class CommitLog:
         if (postponed := self._postpone(holding.member, holding.epoch)) is not None:
             return postponed
         if holding.commit is None or not self.admits(holding.commit):
-            return _answered(Outcome.STALE)
+            return _answered(CommitOutcome.STALE)
         self._record_holder(holding.member, holding.commit)
-        return _answered(Outcome.COMMITTED)
+        return _answered(CommitOutcome.COMMITTED)
 
     def report(self, holding: Holding) -> None:
         """Record what a replica holds: at the start of an epoch, and when that changes without an answer from here."""
@@ -131,7 +131,7 @@ class CommitLog:
         """Return an answer that has the replica ask again, unless it asks in this epoch and the head is known."""
         self._replicas.add(member)
         if epoch != self.epoch:
-            return _answered(Outcome.UNDECIDED)
+            return _answered(CommitOutcome.UNDECIDED)
         if not self.unreported:
             return None
         self._postponed.append(answer := runtime.Future[Verdict]())
@@ -143,19 +143,19 @@ class CommitLog:
         # The lowest slot breaks a tie.
         state_hash = max(counts, key=counts.__getitem__)
         if len(counts) > 1:
-            attempt.refusal = Verdict(Outcome.MISMATCH, state_hash)
+            attempt.refusal = Verdict(CommitOutcome.MISMATCH, state_hash)
             return
         logger.debug("%s follows %s, with the hash %x of %s", commit, self.head, state_hash, attempt.hashes.keys())
         self._append(commit, self._replicas.intersection(attempt.hashes))
-        _answer_all(attempt.answers, Verdict(Outcome.COMMITTED))
-        self._end_attempts(Outcome.STALE)
+        _answer_all(attempt.answers, Verdict(CommitOutcome.COMMITTED))
+        self._end_attempts(CommitOutcome.STALE)
 
     def _append(self, commit: CommitId, holders: Iterable[Member]) -> None:
         self._commits[commit.outer_step] = self.head = commit
         self._commits.pop(commit.outer_step - _KEPT_COMMITS, None)
         self.holders = set(holders)
 
-    def _end_attempts(self, outcome: Outcome) -> None:
+    def _end_attempts(self, outcome: CommitOutcome) -> None:
         attempts, self._attempts = self._attempts, {}
         for attempt in attempts.values():
             _answer_all(attempt.answers, Verdict(outcome))
@@ -180,7 +180,7 @@ class CommitLog:
         self.head, self.holders, self._commits = None, set(), {}
         self.unreported, self._reports = set(self._replicas), {}
         self._on_epoch(self.epoch)
-        self._end_attempts(Outcome.UNDECIDED)
+        self._end_attempts(CommitOutcome.UNDECIDED)
 
     def _rebuild_if_reported(self) -> None:
         """By the invariant all reported commits are of one log, so the newest has all others before it."""
@@ -191,10 +191,10 @@ class CommitLog:
         self.head = max(held.values(), default=None)
         self.holders = {member for member, commit in held.items() if commit == self.head}
         logger.info("in %s the head is %s, which %d replicas hold", self.epoch, self.head, len(self.holders))
-        _answer_all(self._postponed, Verdict(Outcome.UNDECIDED))
+        _answer_all(self._postponed, Verdict(CommitOutcome.UNDECIDED))
 
 
-def _answered(outcome: Outcome) -> runtime.Future[Verdict]:
+def _answered(outcome: CommitOutcome) -> runtime.Future[Verdict]:
     answer = runtime.Future[Verdict]()
     answer.set_result(Verdict(outcome))
     return answer

@@ -109,7 +109,7 @@ class Vote(NamedTuple):
     """Whether the attempt must end now, unless it has committed."""
 
 
-class Outcome(IntEnum):
+class CommitOutcome(IntEnum):
     """What has become of an attempt, or of a commit that a replica asks for."""
 
     UNDECIDED = 0
@@ -126,7 +126,7 @@ class Outcome(IntEnum):
 class Verdict(NamedTuple):
     """The commit log's answer."""
 
-    outcome: Outcome
+    outcome: CommitOutcome
     state_hash: StateHash = 0
     """After a mismatch, that of most participants."""
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from itertools import takewhile
 
 from elastic_train import runtime
-from elastic_train.lighthouse.members import Changes, Epoch, Membership, Readiness, ReplicaProgress
+from elastic_train.lighthouse.members import Changes, Epoch, Member, Membership, Readiness, ReplicaProgress
 
 
 class VersionedState:
@@ -47,6 +47,18 @@ class VersionedState:
         with self._lock:
             is_dead = self.membership.is_dead
             return {slot: report for slot, report in self._readiness.items() if not is_dead(slot, report.incarnation)}
+
+    @property
+    def furthest_step(self) -> int:
+        """The highest outer step of each slot's last report, also if that replica has ended since."""
+        with self._lock:
+            return max((report.outer_step for report in self._progress.values()), default=-1)
+
+    def has_gone(self, member: Member) -> bool:
+        """Return whether a replica comes to no further sync, as it has ended or left."""
+        report = self._progress.get(member.slot)
+        has_left = report is not None and report.left and report.incarnation == member.incarnation
+        return has_left or self.membership.is_dead(*member)
 
     def apply(self, changes: Changes) -> None:
         """Merge changes in. What is dead stays dead."""

@@ -147,7 +147,7 @@ class BareReplica:
             replica_group=replica_group,
             store=store,
             group=group,
-            is_dead=lambda slot, number: registry.membership.is_dead(slot, number),  # noqa: PLW0108
+            has_gone=registry.state.has_gone,
         )
         connections = Connections(
             EngineSettings(

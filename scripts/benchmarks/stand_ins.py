@@ -37,7 +37,7 @@ from elastic_train.lighthouse.members import (
     Epoch,
     Holding,
     Member,
-    Outcome,
+    CommitOutcome,
     RegistryStart,
     ReplicaIds,
     ReplicaProgress,
@@ -211,10 +211,10 @@ class _StandIn:
 
     def _take(self, commit: CommitId, target: str, ask: Callable[[], Vote | Holding]) -> None:
         """Ask until the registry has decided. Raise RuntimeError unless it confirms the commit."""
-        outcome = Outcome.UNDECIDED
-        while outcome is Outcome.UNDECIDED:
-            outcome = Outcome(self.call(target, **ask()._asdict()).result(_WAIT.total_seconds())["outcome"])
-        if outcome is not Outcome.COMMITTED:
+        outcome = CommitOutcome.UNDECIDED
+        while outcome is CommitOutcome.UNDECIDED:
+            outcome = CommitOutcome(self.call(target, **ask()._asdict()).result(_WAIT.total_seconds())["outcome"])
+        if outcome is not CommitOutcome.COMMITTED:
             raise RuntimeError(f"the registry answered {target} of {self.member} with {outcome.name}")
         self.commit = commit
 

@@ -32,7 +32,6 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
     "any_parent_commits": (Change(f"{_LOG}.vote", "vote.parent != self.head", "self.head is None"),),
     "one_vote_commits": (Change(f"{_LOG}.vote", "len(attempt.hashes) == vote.participants", "attempt.hashes"),),
     "different_candidates_pass": (Change(f"{_LOG}._decide", "len(counts) > 1", "False"),),
-    "a_repeated_vote_aborts": (Change(f"{_LOG}.vote", "if self._has(vote.commit):", "if False:"),),
     "any_copy_is_confirmed": (Change(f"{_LOG}.confirm", "not self.admits(holding.commit)", "False"),),
     "the_oldest_report_wins": (Change(f"{_LOG}._rebuild_if_reported", "max(held.values()", "min(held.values()"),),
     "one_report_ends_an_epoch": (
@@ -47,13 +46,10 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
         Change(
             f"{_COMMIT}._Question.poll",
             "_POLL_S).done:\n",
-            "_POLL_S).done:\n        return Verdict(Outcome.COMMITTED)\n",
+            "_POLL_S).done:\n        return Verdict(CommitOutcome.COMMITTED)\n",
         ),
     ),
-    "old_answers_count": (
-        Change(f"{_COMMIT}._Question.poll", "question != self._asked:", "question[2:] != self._asked[2:]:"),
-        Change(f"{_COMMIT}.HeldCommit.take", "if epoch == self.epoch:", "if (epoch := self.epoch):"),
-    ),
+    "old_answers_count": (Change(f"{_COMMIT}.HeldCommit.take", "if epoch == self.epoch:", "if epoch := self.epoch:"),),
     "incomplete_replica_votes_yes": (
         Change(f"{_COMMIT}.Committer.vote", "if not all(rank.is_complete for rank in ranks) or", "if"),
     ),
@@ -109,7 +105,7 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
     "lighthouse_wait_ignores_drains": (
         Change("diloco.common.connections.Connections.open_membership", "_hooks.on_wait()", "_hooks.on_alive()"),
     ),
-    "commit_wait_ignores_drains": (Change(f"{_COMMIT}.Committer._await", "_hooks.on_wait()", "_hooks.on_alive()"),),
+    "commit_wait_ignores_drains": (Change(f"{_COMMIT}.Committer._await", "_hooks.on_wait)", "_hooks.on_alive)"),),
     "heal_trusts_its_frozen_weights": (
         Change("diloco.frozen.FrozenParameters.match", "return not self or", "return True or"),
     ),

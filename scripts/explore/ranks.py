@@ -10,7 +10,6 @@ import torch
 from elastic_train.diloco.engine import Sync
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.events import Record
-from elastic_train.lighthouse.members import CommitId
 from elastic_train.replica.drain_request import DrainRequest
 from elastic_train.replica.engines.factory import make_engine_builder
 from elastic_train.replica.fault_injection import FaultPlan
@@ -124,14 +123,17 @@ class _Loop(TrainingLoop):
     def _build_engine(self, restored: Any) -> None:
         super()._build_engine(restored)
         engine: Any = self.engine
-        committer = engine._connections.committer
-        confirm = committer.confirm
+        committer, held = engine._connections.committer, engine._connections.held
+        committer.confirm, held.take = self._after("confirm", committer.confirm), self._after("answered", held.take)
 
-        def confirm_at_point(commit: CommitId) -> bool:
-            self._rank.observer.on_point(self._rank, "confirm")
-            return bool(confirm(commit))
+    def _after(self, point: str, call: Callable[..., bool]) -> Callable[..., bool]:
+        """Return a function that passes a fault point before it makes the call."""
 
-        committer.confirm = confirm_at_point
+        def call_after_point(*arguments: object) -> bool:
+            self._rank.observer.on_point(self._rank, point)
+            return call(*arguments)
+
+        return call_after_point
 
     def run(self, late: bool = False) -> TrainEnd:
         self._rank.has_begun = True

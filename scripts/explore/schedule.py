@@ -82,8 +82,8 @@ _LASTING = (
     *ON_LINKS, Kind.PAUSE, Kind.SLOW, Kind.PAUSE_HOST, Kind.PAUSE_LIGHTHOUSE, Kind.PAUSE_CONTROLLER, Kind.STALL_DISK,
     Kind.FILL_DISK,
 )  # fmt: skip
-SYNC_POINTS = ("step", "quorum", "reduce", "vote", "voted", "commit", "snapshot")
-"""The product's fault points, and the moment at which a vote is on its way."""
+SYNC_POINTS = ("step", "quorum", "reduce", "vote", "voted", "answered", "commit", "snapshot")
+"""The product's fault points, and the moments at which a vote is on its way, and at which its answer has come."""
 HEAL_POINTS = ("heal_started", "confirm", "heal_finished")
 """Two events, and the moment at which a state has arrived."""
 POINTS = (*SYNC_POINTS, *HEAL_POINTS, "fenced")
@@ -363,9 +363,15 @@ class _FaultDrawer:
         """The registry dies when some replicas have its answer, and one of them is held up."""
         chance = self._chance
         slot, other = chance.sample(self._slots, 2)
-        yield self._fault(Kind.PAUSE, slot, point=chance.choice(("voted", "voted", "commit")), seconds=self._seconds())
+        if self._settings.hosts and chance.random() < 0.4:
+            yield self._fault(Kind.LOSE_ANSWERS, slot, point="voted", peers=(CONTROLLER,))
+        else:
+            kind, point = chance.choice(((Kind.PAUSE, "voted"), (Kind.SLOW, "answered"), (Kind.SLOW, "answered")))
+            yield self._fault(kind, slot, rank=0, point=point)
         # With a grace window the others may have gone on by then.
-        yield self._fault(Kind.KILL_LIGHTHOUSE, other, point=chance.choice(("", "commit")), skips=chance.randrange(2))
+        yield self._fault(
+            Kind.KILL_LIGHTHOUSE, other, point=chance.choice(("", "commit")), skips=chance.choice((0, 0, 1))
+        )
         if chance.random() < 0.6:
             yield self._fault(chance.choice((Kind.KILL, Kind.PAUSE)), other, delay_s=round(chance.random() * 0.1, 3))
 

@@ -145,7 +145,7 @@ class Replica:
             replica_group=replica_group,
             store=store or open_store(HOST),
             group=self.group,
-            is_dead=lambda *other: client.membership.is_dead(*other),  # noqa: PLW0108
+            has_gone=client.state.has_gone,
         )
         self._lighthouse = lighthouse
         if replica_group.rank == 0:

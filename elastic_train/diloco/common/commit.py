@@ -20,17 +20,17 @@ from elastic_train.diloco.engine import LoopHooks, SyncFailed, SyncListener
 from elastic_train.diloco.int_record import IntRecord
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.exchange.reconfigurable_group import Group
-from elastic_train.lighthouse.members import CommitId, Epoch, Holding, Member, Outcome, Verdict, Vote, parse
+from elastic_train.lighthouse.members import CommitId, CommitOutcome, Epoch, Holding, Member, Verdict, Vote, parse
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.net.http_client import RequestFailed
 from elastic_train.tensors.hashes import combine
 
 _POLL_S = 0.1
-_UNDECIDED = Verdict(Outcome.UNDECIDED)
+_UNDECIDED = Verdict(CommitOutcome.UNDECIDED)
 _REASONS = {
-    Outcome.ABORTED: "a replica has given the sync up",
-    Outcome.MISMATCH: "replicas computed different candidates from the same data",
-    Outcome.STALE: "other replicas have synced without this one",
+    CommitOutcome.ABORTED: "a replica has given the sync up",
+    CommitOutcome.MISMATCH: "replicas computed different candidates from the same data",
+    CommitOutcome.STALE: "other replicas have synced without this one",
 }
 
 
@@ -89,7 +89,7 @@ class HeldCommit:
 class CommitResult:
     """The end of an attempt, the same on all ranks of the replica."""
 
-    outcome: Outcome
+    outcome: CommitOutcome
     """A member that is no participant gets it too, but takes no state."""
     is_left_out: bool = False
     """Whether the exchange was complete, and this replica not in the average."""
@@ -103,7 +103,7 @@ class CommitResult:
     @property
     def has_committed(self) -> bool:
         """Whether this replica must make its candidate the state."""
-        return self.outcome is Outcome.COMMITTED and not self.is_left_out
+        return self.outcome is CommitOutcome.COMMITTED and not self.is_left_out
 
 
 @dataclass(frozen=True)
@@ -126,6 +126,12 @@ class _Question:
         self._asked: Vote | Holding | None = None
         self._answer: runtime.Future[Any] | None = None
 
+    @property
+    def is_in_exchange(self) -> bool:
+        """Whether it only waits for the other votes. That ends in time, so a drain does not break it off."""
+        is_open = self._answer is not None and not self.was_repeated
+        return is_open and isinstance(self._asked, Vote) and not self._asked.gives_up
+
     def poll(self, takes: CommitId | None) -> Verdict:
         """Wait briefly for the verdict. If it is a commit, the replica now holds ``takes``."""
         held, question = self._held, self._ask(self._held.epoch)
@@ -140,7 +146,7 @@ class _Question:
         except (RequestFailed, ValueError):
             runtime.Event().wait(_POLL_S)
             return _UNDECIDED
-        if verdict.outcome is Outcome.COMMITTED and takes is not None and not held.take(takes, question.epoch):
+        if verdict.outcome is CommitOutcome.COMMITTED and takes is not None and not held.take(takes, question.epoch):
             return _UNDECIDED
         return verdict
 
@@ -174,21 +180,21 @@ class Committer:
         ranks = self._replica_group.gather_records(_RankResult(attempt.complete, rank_hash, _fingerprint(attempt)))
         if not all(rank.is_complete for rank in ranks) or len({rank.fingerprint for rank in ranks}) > 1:
             self._give_up(attempt)
-            return CommitResult(outcome=Outcome.ABORTED, reason="another rank of this replica lacks data")
+            return CommitResult(outcome=CommitOutcome.ABORTED, reason="another rank of this replica lacks data")
         self._hooks.on_fault_point("vote")
         if not attempt.is_participant:
-            outcome = self._await_votes(attempt, None).outcome if attempt.participants else Outcome.ABORTED
+            outcome = self._await_votes(attempt, None).outcome if attempt.participants else CommitOutcome.ABORTED
             return CommitResult(outcome=outcome, is_left_out=True, reason="it was left out of the average")
         state_hash = combine([rank.rank_hash for rank in ranks])
         outcome, common_hash = self._await_votes(attempt, state_hash)
-        if outcome is Outcome.COMMITTED:
+        if outcome is CommitOutcome.COMMITTED:
             self._hooks.on_fault_point("commit")
             return CommitResult(outcome=outcome, state_hash=state_hash)
         return CommitResult(
             outcome=outcome,
             state_hash=state_hash,
             reason=str(self._group.errored() or _REASONS[outcome]),
-            is_in_minority=outcome is Outcome.MISMATCH and state_hash != common_hash,
+            is_in_minority=outcome is CommitOutcome.MISMATCH and state_hash != common_hash,
         )
 
     def confirm(self, commit: CommitId) -> bool:
@@ -197,7 +203,7 @@ class Committer:
         Its donors may have died since, and the others gone on from an earlier commit.
         """
         question = _Question(self._held, "/confirm", lambda epoch: Holding(self._held.member, epoch, commit))
-        return self._await(question, commit).outcome is Outcome.COMMITTED
+        return self._await(question, commit).outcome is CommitOutcome.COMMITTED
 
     def _await_votes(self, attempt: AttemptResult, state_hash: int | None) -> Verdict:
         began = runtime.monotonic()
@@ -218,8 +224,8 @@ class Committer:
             self._give_up(attempt)
             self._held.report()
             raise
-        if question.was_repeated and state_hash is not None and verdict.outcome is not Outcome.STALE:
-            outcome = "commit" if verdict.outcome is Outcome.COMMITTED else "abort"
+        if question.was_repeated and state_hash is not None and verdict.outcome is not CommitOutcome.STALE:
+            outcome = "commit" if verdict.outcome is CommitOutcome.COMMITTED else "abort"
             self._sync_events.on_doubt_resolved(attempt.outer_step + 1, outcome, runtime.monotonic() - began)
         return verdict
 
@@ -229,19 +235,20 @@ class Committer:
         try:
             while True:
                 verdict = question.poll(takes) if group.rank == 0 else _UNDECIDED
-                outcome, state_hash, is_overdue = group.broadcast([*verdict, runtime.monotonic() > deadline]).wait()
-                if outcome != Outcome.UNDECIDED:
+                message = [*verdict, runtime.monotonic() > deadline, question.is_in_exchange]
+                outcome, state_hash, is_overdue, is_in_exchange = group.broadcast(message).wait()
+                if outcome != CommitOutcome.UNDECIDED:
                     break
                 if is_overdue:
                     raise SyncFailed("the sync coordinator did not answer within diloco.quorum_timeout_s")
                 self._sync_events.on_wait("the commit", lambda: "a replica or the sync coordinator is silent")
-                self._hooks.on_wait()
+                (self._hooks.on_alive if is_in_exchange else self._hooks.on_wait)()
         finally:
             self.is_waiting = False
             self._sync_events.on_wait_ended()
-        if outcome == Outcome.COMMITTED and takes is not None and group.rank != 0:
+        if outcome == CommitOutcome.COMMITTED and takes is not None and group.rank != 0:
             self._held.commit = takes
-        return Verdict(Outcome(outcome), state_hash)
+        return Verdict(CommitOutcome(outcome), state_hash)
 
     def _give_up(self, attempt: AttemptResult) -> None:
         """End the wait of the other participants, without waiting for an answer."""

@@ -111,12 +111,12 @@ class QuorumRequest:
         replica_group: ReplicaGroup,
         store: TCPStore,
         group: Group,
-        is_dead: Callable[[int, int], bool],
+        has_gone: Callable[[Member], bool],
     ) -> None:
         """
         Args:
             store: the replica's own, which rank 0 hosts.
-            is_dead: whether an incarnation of a slot is known to have ended.
+            has_gone: whether a replica is known to have ended, or to have left.
         """
         self.quorum: Quorum | None = None
         """Of the last request, as soon as it is known. Its group may not be set up."""
@@ -125,8 +125,10 @@ class QuorumRequest:
         self._rank, self._ranks = replica_group.rank, replica_group.ranks
         self._store = store
         self._group = group
-        self._is_dead = is_dead
+        self._has_gone = has_gone
         self._client: Any = None
+        self._receiver: TCPStore | None = None
+        """The other ranks' own connection to the store, since their wait for the answer blocks it."""
         self._heartbeats: Heartbeats | None = None
         self._request: runtime.Future[Quorum] | None = None
         self._requests = 0
@@ -164,12 +166,13 @@ class QuorumRequest:
         return True
 
     def close(self) -> None:
-        """Stop the heartbeats. The group of a pending request is aborted, as its members would wait for this one."""
+        """Stop the heartbeats, and give a pending request up. It cannot be taken back at the Lighthouse."""
         if self._heartbeats is not None:
             self._heartbeats.close()
-        request, self._request = self._request, None
-        if request is not None:
-            request.add_done_callback(lambda _: self._group.abort())
+        if self._request is not None:
+            self.give_up("this replica has left the sync")
+            # The request's thread may block this connection for good.
+            self._request = self._receiver = None
 
     def send(self, outer_step: int) -> None:
         """Request a quorum without waiting, unless a request is pending. The Lighthouse's page shows ``outer_step``."""
@@ -205,6 +208,8 @@ class QuorumRequest:
     def _meet(self, request: runtime.Future[Quorum], number: int, outer_step: int, kept_group: int | None) -> None:
         try:
             answer = self._ask(request, number, outer_step, kept_group) if self._rank == 0 else self._receive(number)
+            if request.done():
+                return
             members = tuple(filter(None, map(self._ids.member, answer.replica_ids)))
             if len(members) < len(answer.replica_ids):
                 raise StrangerInQuorum(*(name for name in answer.replica_ids if self._ids.member(name) is None))
@@ -240,7 +245,7 @@ class QuorumRequest:
                 )
                 break
             except (RuntimeError, TimeoutError) as error:
-                if request is not self._request:
+                if request.done():
                     raise
                 logger.debug("the request for a quorum failed: %s", error)
                 runtime.Event().wait(_RETRY_S)
@@ -259,9 +264,9 @@ class QuorumRequest:
         return answer
 
     def _receive(self, number: int) -> _Answer:
-        # On a connection of its own, since the wait blocks it.
-        self._client = self._client or connect_store(f"{self._store.host}:{self._store.port}", _NEVER.total_seconds())
-        return _Answer(*json.loads(self._client.get(f"quorum/{number}")))
+        if self._receiver is None:
+            self._receiver = connect_store(f"{self._store.host}:{self._store.port}", _NEVER.total_seconds())
+        return _Answer(*json.loads(self._receiver.get(f"quorum/{number}")))
 
     def _set_up(self, request: runtime.Future[Quorum], quorum: Quorum, store_address: str) -> None:
         """Wait until the same rank of every member has come, and connect to them.
@@ -296,8 +301,8 @@ class QuorumRequest:
         store.set(f"{counter}/{self._settings.member.slot}", "")
         present, deadline, pause_s = store.add(counter, 1), runtime.monotonic() + timeout_s, _FIRST_PAUSE_S
         while present < count and not request.done():
-            if dead := [member.slot for member in quorum.members if self._is_dead(*member)]:
-                raise QuorumFailed(f"{name_replicas(dead)} ended first")
+            if gone := [member.slot for member in quorum.members if self._has_gone(member)]:
+                raise QuorumFailed(f"{name_replicas(gone)} ended first")
             if runtime.monotonic() > deadline:
                 missing = [slot for slot, _ in quorum.members if not store.check([f"{counter}/{slot}"])]
                 raise QuorumFailed(

@@ -26,7 +26,7 @@ from elastic_train.diloco.gradients.shares import BatchShape, MicroBatch, Share
 from elastic_train.diloco.gradients.standing_quorum import StandingQuorum
 from elastic_train.diloco.int_record import IntRecord, float_bits
 from elastic_train.exchange.communicator import ExchangeError
-from elastic_train.lighthouse.members import CommitId, Outcome
+from elastic_train.lighthouse.members import CommitId, CommitOutcome
 from elastic_train.tensors.hashes import combine
 
 logger = logging.getLogger(__name__)
@@ -184,7 +184,7 @@ class StepRunner:
         attempt.complete = step is not None
         # Equal sums have equal norms. A pass over the sum for a hash would cost every step.
         commit_result = connections.committer.vote(attempt, float_bits(squares))
-        has_committed = commit_result.outcome is Outcome.COMMITTED
+        has_committed = commit_result.outcome is CommitOutcome.COMMITTED
         return StepOutcome(step=step if has_committed else None, error=attempt.error, reason=commit_result.reason)
 
     def install(self, step: AveragedStep) -> torch.Tensor:

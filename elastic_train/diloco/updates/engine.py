@@ -48,7 +48,7 @@ from elastic_train.diloco.updates.interval_length import EmptyInterval, Interval
 from elastic_train.diloco.updates.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.updates.outer_state import FlatFragment
 from elastic_train.diloco.updates.snapshot_publisher import SnapshotPublisher
-from elastic_train.lighthouse.members import CommitId, JoinStage, Member, Outcome
+from elastic_train.lighthouse.members import CommitId, CommitOutcome, JoinStage, Member
 from elastic_train.peer_ckpt.snapshot import Loan
 from elastic_train.tensors.hashes import hash_text
 
@@ -160,11 +160,12 @@ class ElasticEngine(OuterSync):
 
     @property
     def is_deserted(self) -> bool:
-        # A commit of its own would spend a whole interval of the schedule on what it has carried over.
-        members, peers = self._committed_state.members, self._connections.peers
-        has_missed = bool(members) and self._connections.settings.member not in members
-        has_missed = has_missed or peers.has_reached(self.outer_step + 1)
-        return has_missed and not any(report.is_member for report in peers.progress.values())
+        # After a sync without this replica, the others may have written the checkpoint, and ended. A commit of its own
+        # would repeat that outer step, or spend a whole interval of the schedule on what it has carried over.
+        connections, members = self._connections, self._committed_state.members
+        is_behind = connections.held.registry.state.furthest_step > self.outer_step
+        has_missed = is_behind or (bool(members) and connections.settings.member not in members)
+        return has_missed and not any(report.is_member for report in connections.peers.progress.values())
 
     @property
     def tokens(self) -> int:
@@ -227,7 +228,7 @@ class ElasticEngine(OuterSync):
         assert commit is not None, "the trainer has applied a state"
         if self._is_over:
             # A peer that retries the last sync must not wait for this replica. It fetches the state instead.
-            connections.close_membership()
+            connections.leave()
         # A NaN in a snapshot's moments would return with each heal and restore. It also spoils the update, so a finite
         # report normally rules it out. But no report has covered overlapped or carried steps, the other fragments, or
         # the last interval of a replica that has missed the last sync.
@@ -469,7 +470,7 @@ class ElasticEngine(OuterSync):
             return self._train_again(attempt.excess)
         if commit_result.is_left_out:
             sync = self._handle_left_out(attempt, commit_result)
-        elif commit_result.outcome is Outcome.MISMATCH:
+        elif commit_result.outcome is CommitOutcome.MISMATCH:
             sync = self._fencing.handle_mismatch(commit_result)
         else:
             sync = self._fencing.handle_abort(attempt)
@@ -482,7 +483,9 @@ class ElasticEngine(OuterSync):
         if attempt.status is not MemberStatus.BEHIND:
             return self._fencing.handle_left_out(attempt, donors)
         # After a commit, the participants are about to replace their snapshots with the next outer step.
-        offer = self._healer.find_donors(attempt.outer_step + (commit_result.outcome is Outcome.COMMITTED), donors)
+        offer = self._healer.find_donors(
+            attempt.outer_step + (commit_result.outcome is CommitOutcome.COMMITTED), donors
+        )
         offer = offer or self._healer.find_donors(attempt.outer_step, donors)
         return self._catch_up(offer) if offer is not None else None
 

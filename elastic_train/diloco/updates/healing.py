@@ -163,13 +163,23 @@ class Healer:
         self._sync_events.on_heal_started(offer.slots, offer.outer_step)
         began = runtime.monotonic()
         parts = self._fetch_missing(self._verify_moments(offer), offer)
-        if parts is None or (frozen_bytes := self._match_frozen(parts[-1].snapshot, offer)) is None:
+        if parts is None:
             return None
+        outer, frozen = parts[-1].snapshot, None
+        if not self._committed_state.frozen.match(outer.header, self._replica_group):
+            # They arrive in memory of their own, so that a failure from here on leaves this replica's state whole.
+            wanted = replace(
+                offer, outer_step=0, state_hash=combine(self._replica_group.gather_int(outer.header[FROZEN_HASH]))
+            )
+            if (frozen := self._fetcher.fetch(wanted, [FROZEN], None, rank_hash=frozen_hash_of)) is None:
+                return None
         self._state_in_memory = None
-        if not self._confirm(parts[-1].snapshot):
+        if not self._confirm(outer):
             return None
-        self._load(parts[0].snapshot, parts[-1].snapshot)
-        self._report(parts, frozen_bytes, offer, runtime.monotonic() - began)
+        if frozen is not None:
+            self._committed_state.frozen.load(frozen.snapshot, self._sync_events)
+        self._load(parts[0].snapshot, outer)
+        self._report(parts, {} if frozen is None else by_slot(frozen.donors), offer, runtime.monotonic() - began)
         self._interval.clear_pending()
         self._interval.begin(offer.outer_step)
         return Sync(kind=SyncKind.HEALED, outer_step=offer.outer_step)
@@ -189,21 +199,6 @@ class Healer:
         self._state_in_memory = replace(state_in_memory, outer=None)
         fetched = self._fetch(offer, [OUTER])
         return None if fetched is None else [state_in_memory.moments, StatePart.of(fetched)]
-
-    def _match_frozen(self, outer: Snapshot, offer: DonorOffer) -> Mapping[int, int] | None:
-        """Get the frozen parameters of a staged state. Return the bytes from each slot; None if the transfer failed.
-
-        They arrive in memory of their own, so that a failed transfer leaves this replica's state whole.
-        """
-        frozen = self._committed_state.frozen
-        if frozen.match(outer.header, self._replica_group):
-            return {}
-        wanted = combine(self._replica_group.gather_int(outer.header[FROZEN_HASH]))
-        offer = replace(offer, outer_step=0, state_hash=wanted)
-        if (fetched := self._fetcher.fetch(offer, [FROZEN], None, rank_hash=frozen_hash_of)) is None:
-            return None
-        frozen.load(fetched.snapshot, self._sync_events)
-        return by_slot(fetched.donors)
 
     def _load(self, moments: Snapshot, outer: Snapshot) -> None:
         """Load the staged outer state, and moments of its outer step or an earlier one.

@@ -16,6 +16,7 @@ from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.diloco.updates.engine import ElasticEngine
 from elastic_train.diloco.updates.outer_state import flatten
 from tests.support.elastic_world import CONFIG, CPU, TOKENS, Replica, world
+from tests.support.waiting import wait_until
 
 OUTER = replace(CONFIG, outer_momentum=0.9, outer_weight_decay=0.1)
 TRAINED_BYTES, FROZEN_BYTES = 4 * (16 + 1), 4 * (16 * 8 + 16)
@@ -154,3 +155,23 @@ def test_a_lone_replica_whose_frozen_weights_have_changed_fails() -> None:
 
         with pytest.raises(Diverged, match="frozen parameters have changed"):
             run.interval()
+
+
+def test_a_replica_keeps_its_frozen_parameters_if_the_registry_refuses_the_state_that_it_has_fetched():
+    with world(2, replica_class=OtherInSlot1) as run:
+        first, late = run.replicas
+        run.lighthouse.expect(0)
+        first.until_committed()
+        peers, confirm = late.connections.peers, late.connections.committer.confirm
+        wait_until(lambda: peers.find_donors(1) and peers.has_reached(1))
+
+        def confirm_after_the_donors_death(commit):
+            run.kill(0)
+            wait_until(lambda: not peers.has_reached(1))
+            return confirm(commit)
+
+        late.connections.committer.confirm = confirm_after_the_donors_death
+        late.train(0.0)
+
+        assert late.sync().outer_step == 0
+        assert not late.has_first_weights()

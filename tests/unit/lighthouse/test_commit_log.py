@@ -4,9 +4,9 @@ import pytest
 
 from elastic_train.lighthouse import commit_log
 from elastic_train.lighthouse.commit_log import CommitLog
-from elastic_train.lighthouse.members import CommitId, Epoch, Holding, Member, Outcome, Verdict, Vote
+from elastic_train.lighthouse.members import CommitId, CommitOutcome, Epoch, Holding, Member, Verdict, Vote
 
-UNDECIDED, COMMITTED, ABORTED, MISMATCH, STALE = Outcome
+UNDECIDED, COMMITTED, ABORTED, MISMATCH, STALE = CommitOutcome
 START, FIRST, RIVAL, SECOND = CommitId(0), CommitId(1, 11), CommitId(1, 12), CommitId(2, 13)
 
 

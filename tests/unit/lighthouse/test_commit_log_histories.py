@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from elastic_train.diloco.common.commit import HeldCommit
 from elastic_train.lighthouse.commit_log import CommitLog
-from elastic_train.lighthouse.members import Changes, CommitId, Holding, Member, Outcome, Vote
+from elastic_train.lighthouse.members import Changes, CommitId, CommitOutcome, Holding, Member, Vote
 from elastic_train.lighthouse.versioned_state import VersionedState
 from tests.support.mutations import fuzz
 
@@ -116,9 +116,9 @@ class History:
         asked, answer = self.chance.choice(ready)
         replica.answers.remove((asked, answer))
         outcome = answer.result().outcome
-        if replica.question is None or asked.commit != replica.question.commit or outcome is Outcome.UNDECIDED:
+        if replica.question is None or asked.commit != replica.question.commit or outcome is CommitOutcome.UNDECIDED:
             return
-        if outcome is Outcome.COMMITTED:
+        if outcome is CommitOutcome.COMMITTED:
             if not replica.held.take(asked.commit, asked.epoch):
                 return
             self.copies.append(asked.commit)

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from elastic_train.event_types import REPLICA_LIMIT
 from elastic_train.lighthouse.grace_window import GraceWindow
 from elastic_train.lighthouse.liveness import is_responding
-from elastic_train.lighthouse.members import INT64, DonorList, Membership, Outcome, Slots, Verdict, parse
+from elastic_train.lighthouse.members import INT64, CommitOutcome, DonorList, Membership, Slots, Verdict, parse
 from elastic_train.lighthouse.registry import Registry, RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.net.http_client import RequestRefused
@@ -91,7 +91,7 @@ def test_a_verdict_fits_a_broadcast_or_is_refused(answer: Any) -> None:
         verdict = parse(Verdict, answer)
     except ValueError:
         return
-    assert isinstance(verdict.outcome, Outcome)
+    assert isinstance(verdict.outcome, CommitOutcome)
     assert -INT64 <= verdict.state_hash < INT64
 
 

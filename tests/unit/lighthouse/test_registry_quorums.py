@@ -5,11 +5,11 @@ import pytest
 from elastic_train.lighthouse.grace_window import GraceWindow
 from elastic_train.lighthouse.members import (
     CommitId,
+    CommitOutcome,
     Holding,
     LinkReport,
     Member,
     Membership,
-    Outcome,
     PeerEntry,
     RegistryStart,
     ReplicaProgress,
@@ -120,7 +120,7 @@ def test_a_replica_that_has_just_come_to_the_sync_is_not_late(act, late):
 @pytest.mark.parametrize("how", ["ended", "replaced"])
 def test_the_death_of_the_last_holder_begins_an_epoch_in_which_it_has_no_say(how):
     registry = training(START, START)
-    assert registry.vote(vote_of(registry, 1)).result(0).outcome is Outcome.COMMITTED
+    assert registry.vote(vote_of(registry, 1)).result(0).outcome is CommitOutcome.COMMITTED
     before = registry.state.epoch
     if how == "ended":
         registry.record_ended(1, 0)

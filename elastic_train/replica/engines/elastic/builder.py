@@ -127,7 +127,6 @@ class ElasticBuilder(EngineBuilder):
         rounding = rounding_of(config.diloco, titan_fixes.DEVICE, compute_device)
         logger.info("this rank computes the outer step on %s; all replicas must have %s", compute_device, rounding)
         muons = [optimizer for optimizer in state.optimizers if isinstance(optimizer, Muon)]
-        registry = self._held.registry
         request = QuorumRequest(
             LighthouseSettings(
                 address=incarnation.lighthouse_for_ranks,
@@ -139,7 +138,7 @@ class ElasticBuilder(EngineBuilder):
             replica_group=context.replica_group,
             store=store,
             group=group,
-            is_dead=lambda slot, number: registry.membership.is_dead(slot, number),  # noqa: PLW0108
+            has_gone=self._held.registry.state.has_gone,
         )
         return Connections(
             EngineSettings(

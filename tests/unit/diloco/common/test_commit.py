@@ -16,7 +16,7 @@ from elastic_train.diloco.common.quorum import Quorum
 from elastic_train.diloco.common.reports import classify
 from elastic_train.diloco.engine import SyncFailed
 from elastic_train.futures import in_daemon_thread
-from elastic_train.lighthouse.members import CommitId, Member, Outcome, RegistryStart, ReplicaProgress, Vote
+from elastic_train.lighthouse.members import CommitId, CommitOutcome, Member, RegistryStart, ReplicaProgress, Vote
 from elastic_train.lighthouse.registry import Registry, RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.tensors.hashes import combine
@@ -27,7 +27,7 @@ from tests.support.sync_fakes import RecordedEvents
 from tests.support.waiting import wait_until
 
 HOST, WAIT_S, NEVER_S = "127.0.0.1", 30.0, 3600.0
-_, COMMITTED, ABORTED, MISMATCH, STALE = Outcome
+_, COMMITTED, ABORTED, MISMATCH, STALE = CommitOutcome
 PARENT, CHILD, RIVAL = CommitId(NEWEST, 5), CommitId(NEWEST + 1, 0xAB), CommitId(NEWEST + 1, 0xCD)
 
 
@@ -161,8 +161,10 @@ def test_all_ranks_show_signs_of_life_while_a_vote_is_missing(keep):
     run = Run(keep, ranks=2)
     first = run.vote(0)
 
-    wait_until(lambda: all(rank.hooks.of("on_wait") for rank in run.replicas[0]))
+    wait_until(lambda: all(rank.hooks.of("on_alive") for rank in run.replicas[0]))
 
+    # So a drain lets the exchange end.
+    assert not any(rank.hooks.of("on_wait") for rank in run.replicas[0])
     assert run.held() == [PARENT] * 2
     assert [rank.committer.is_waiting for rank in run.replicas[0]] == [True, False]
     assert outcomes(first, run.vote(1)) == [COMMITTED] * 2
@@ -325,7 +327,7 @@ def leave():
 
 def test_a_replica_that_leaves_during_its_vote_ends_the_attempt(keep):
     run = Run(keep)
-    run.replicas[0][0].hooks.on_wait = leave
+    run.replicas[0][0].hooks.on_alive = leave
     with pytest.raises(InterruptedError):
         results(run.vote(0))
     assert run.replicas[0][0].held.registry.refresh(WAIT_S)
@@ -333,7 +335,7 @@ def test_a_replica_that_leaves_during_its_vote_ends_the_attempt(keep):
 
 
 def test_a_commit_whose_only_holder_leaves_without_its_answer_does_not_block_the_others(keep):
-    run = Run(keep, reports={1: {"finite": False}})
+    run = Run(keep, reports={1: {"finite": False}}, timeout_s=0.2)
     run.registry.deaf, run.replicas[0][0].hooks.on_wait = {0}, leave
     before = run.registry.state.epoch
     with pytest.raises(InterruptedError):

@@ -38,7 +38,7 @@ class Rank:
             sends_heartbeats=sends_heartbeats,
         )
         self.request = QuorumRequest(
-            settings, replica_group=replica_group, store=store, group=self.group, is_dead=lambda *peer: peer in run.dead
+            settings, replica_group=replica_group, store=store, group=self.group, has_gone=lambda peer: peer in run.dead
         )
 
     def take(self):
@@ -285,7 +285,7 @@ def test_giving_up_ends_the_running_operation(run):
 
 
 @pytest.mark.parametrize("is_answered", [False, True])
-def test_the_group_of_an_abandoned_request_is_aborted_once_it_is_set_up(run, is_answered):
+def test_no_member_waits_for_a_replica_that_has_left_with_a_request_pending(run, is_answered):
     leaves, stays = run.start(0) + run.start(1)
     leaves.request.send(0)
     if is_answered:
@@ -293,6 +293,7 @@ def test_the_group_of_an_abandoned_request_is_aborted_once_it_is_set_up(run, is_
         assert leaves.request.wait(WAIT_S)
 
     leaves.request.close()
+    run.dead.add(Member(0, 0))
 
     stays.request.send(0)
     with pytest.raises((QuorumFailed, ExchangeError)):

@@ -85,7 +85,7 @@ def test_a_joiner_that_leaves_with_a_quorum_does_not_cost_its_peer_a_timeout() -
         assert sync.participants == (0,)
 
 
-def test_a_joiner_that_catches_up_with_the_last_commit_aborts_the_group_of_its_quorum() -> None:
+def test_a_joiner_that_catches_up_with_the_last_commit_lets_no_member_of_its_quorum_wait() -> None:
     with world(1, replace(CONFIG, sync_every=5), steps=10) as run:
         peer, joiner = join_after(run, 0)
         run.lighthouse.expect(0)
@@ -93,13 +93,14 @@ def test_a_joiner_that_catches_up_with_the_last_commit_aborts_the_group_of_its_q
         while not joiner.engine.due:
             joiner.train(1.0, steps=1)
         assert joiner.engine.sync().kind is SyncKind.CAUGHT_UP
-        # As if another joiner had asked too, which would now wait in that group.
+        # Its request stays at the Lighthouse, where another joiner may get a quorum with it.
         wait_until(lambda: run.lighthouse.has_request_of(1))
-        run.lighthouse.expect(1)
+        has_gone = peer.connections.held.registry.state.has_gone
+        assert not has_gone(joiner.connections.settings.member)
 
         joiner.engine.settled()
 
-        wait_until(lambda: joiner.quorum_request.quorum is not None and joiner.group.errored())
+        wait_until(lambda: has_gone(joiner.connections.settings.member))
 
 
 @pytest.mark.parametrize(("peers_steps", "is_due"), [(0, False), (3, False), (4, True)])
