@@ -34,10 +34,10 @@ from elastic_train.lighthouse.actor import LighthouseServices, Listening, Ports,
 from elastic_train.lighthouse.liveness import is_responding
 from elastic_train.lighthouse.members import (
     CommitId,
+    CommitOutcome,
     Epoch,
     Holding,
     Member,
-    CommitOutcome,
     RegistryStart,
     ReplicaIds,
     ReplicaProgress,

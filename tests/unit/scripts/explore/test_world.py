@@ -346,10 +346,11 @@ def test_a_late_replica_does_not_finish_with_a_nan_in_its_snapshot(in_own_proces
 
 
 def test_no_joiner_trains_on_while_a_restore_waits_for_its_backoff(in_own_process):
-    settings = Settings(steps=8, gradient_steps=8, chunk_s=0.0, checkpoint_interval=2)
+    settings = Settings(steps=12, gradient_steps=12, chunk_s=0.0, step_s=0.15, checkpoint_interval=4)
     # Only a second restore has a backoff.
-    kills = (Fault(kind=Kind.KILL, outer_step=4, point="step"), Fault(kind=Kind.KILL, slot=1))
-    cuts = [Fault(kind=Kind.CUT, slot=1, seconds=tenths / 10, peers=(0,), outer_step=7) for tenths in range(144, 156)]
+    kills = (Fault(kind=Kind.KILL, outer_step=7), Fault(kind=Kind.KILL, slot=1))
+    cut = Fault(kind=Kind.CUT, slot=1, peers=(0,), outer_step=9, point="step", watched=1)
+    cuts = [replace(cut, seconds=tenths / 10) for tenths in range(146, 154)]
 
     # As if only the collectives were cut, which no probe finds.
     outcomes = [
