@@ -7,7 +7,8 @@
    without a state, and the registry may forget its log at any time. Each -D flag of spin below takes one rule away,
    and the check must then fail: ANY_PARENT, ANY_COPY, SKIPS_SILENT, OLDEST_WINS, OLD_ANSWERS.
 
-   A commit is a number, and 0 is the state that the run starts from. Commits that were dropped keep their numbers. */
+   A commit is a number, and 0 is the state that the run starts from. Commits that were dropped keep their numbers.
+   The real registry forgets old commits, so it confirms less than this one does. */
 
 #define REPLICAS 3
 #ifndef COMMITS

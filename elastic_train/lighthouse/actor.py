@@ -139,7 +139,11 @@ class LighthouseServices:
     def start(self, ports: Ports, start: RegistryStart, on_request: Callable[[GateRequest], object]) -> Listening:
         """Start the servers. ``on_request`` is called in the gate's thread."""
         settings, grace_s = self._config.lighthouse, self._config.diloco.grace_s
-        registry = Registry(start=start, window=GraceWindow(grace_s, settings.min_replicas) if grace_s else None)
+        registry = Registry(
+            start=start,
+            window=GraceWindow(grace_s, settings.min_replicas) if grace_s else None,
+            heartbeat_timeout_s=self._config.known_death_ms / 1000 if self._config.relays_heartbeats else None,
+        )
         server = RegistryServer(settings.host, ports.registry, self._token, tls=self._tls, registry=registry)
         self._servers.callback(server.close)
         address = settings.address or _url(settings.host, self._start_lighthouse(ports, registry, on_request))
@@ -163,12 +167,10 @@ class LighthouseServices:
         port = int(lighthouse.address().rpartition(":")[2])
         if config.relays_heartbeats:
             # Before the gate opens: after a restart, the first replica to ask would get a quorum of its own.
-            # The Lighthouse's timeout is the last part of a grace window.
-            timeout_s = config.known_death_ms / 1000
             heartbeats = Heartbeats(
                 native.LighthouseClient(_url(LOOPBACK, port), connect_timeout=CALL_TIMEOUT),
-                lambda: map(self._ids.of, registry.awaited(ahead_s=timeout_s)),
-                timeout_s / _HEARTBEATS_PER_TIMEOUT,
+                lambda: map(self._ids.of, registry.awaited()),
+                config.known_death_ms / 1000 / _HEARTBEATS_PER_TIMEOUT,
             )
             self._servers.callback(heartbeats.close)
 

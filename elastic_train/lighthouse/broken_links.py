@@ -7,6 +7,34 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Set
 
+from elastic_train.lighthouse.members import LinkReport, Member
+
+
+class BrokenLinks:
+    """What the ranks cannot reach, by their last reports."""
+
+    def __init__(self) -> None:
+        self._unreached: dict[tuple[Member, int], tuple[int, ...]] = {}
+        self._cut_off_from: dict[int, set[int]] = {}
+        self._chosen_for: tuple[Set[Member], Set[int]] | None = None
+        """The replicas and holders for which ``_cut_off_from`` holds. Those that sit out ask again and again."""
+
+    def record(self, report: LinkReport) -> None:
+        if self._unreached.get((report.member, report.rank), ()) != report.unreached:
+            self._unreached[report.member, report.rank], self._chosen_for = report.unreached, None
+
+    def cut_off_from(self, slot: int, replicas: Set[Member], holders: Set[int]) -> set[int]:
+        """Return the slots of the largest group of ``replicas`` that have no link with that slot."""
+        if self._chosen_for != (replicas, holders):
+            self._unreached = {key: slots for key, slots in self._unreached.items() if slots and key[0] in replicas}
+            links = {(member.slot, other) for (member, _), slots in self._unreached.items() for other in slots}
+            group = largest_group({member.slot for member in replicas}, links, holders)
+            self._chosen_for, self._cut_off_from = (replicas, holders), {}
+            for one, other in links | {link[::-1] for link in links}:
+                if other in group and one != other:
+                    self._cut_off_from.setdefault(one, set()).add(other)
+        return self._cut_off_from.get(slot, set())
+
 
 def largest_group(slots: Set[int], broken: Iterable[tuple[int, int]], holders: Set[int]) -> set[int]:
     """Return as many ``slots`` as possible with no ``broken`` link among them, including one of the ``holders``.

@@ -26,6 +26,11 @@ class GraceWindow:
         self._min_replicas = min_replicas
         self._waits: dict[tuple[int, int], _Wait] = {}
 
+    @property
+    def ranks(self) -> int:
+        """How many have ever waited."""
+        return len(self._waits)
+
     def record(self, slot: int, rank: int, waited_s: float | None, now: float) -> None:
         """Record that a rank waits. None: it does not expect its peers yet, as it has come early."""
         self._waits[slot, rank] = _Wait(now, waited_s)

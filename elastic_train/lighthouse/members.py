@@ -131,6 +131,14 @@ class Verdict(NamedTuple):
     """After a mismatch, that of most participants."""
 
 
+class Proposal(NamedTuple):
+    """A quorum that the Lighthouse has formed."""
+
+    key: Count
+    absent: tuple[Slot, ...]
+    """The registered slots that it lacks. There are mostly none, however many members it has."""
+
+
 class WaitReport(NamedTuple):
     """A rank's report that it waits for its peers (``grace_window``)."""
 

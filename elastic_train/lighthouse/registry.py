@@ -7,6 +7,7 @@ registry gets the controller's copy, and clients resend the rest.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import replace
 from http import HTTPStatus
@@ -14,7 +15,7 @@ from typing import Any
 
 from elastic_train import runtime
 from elastic_train.clock import Clock, SystemClock
-from elastic_train.lighthouse.broken_links import largest_group
+from elastic_train.lighthouse.broken_links import BrokenLinks
 from elastic_train.lighthouse.commit_log import CommitLog
 from elastic_train.lighthouse.donor_choice import DonorRequest, HeldState, Holder, Leases, choose_donors
 from elastic_train.lighthouse.grace_window import GraceWindow
@@ -27,6 +28,7 @@ from elastic_train.lighthouse.members import (
     Member,
     Membership,
     PeerEntry,
+    Proposal,
     Readiness,
     RegistryStart,
     ReplicaProgress,
@@ -43,6 +45,9 @@ from elastic_train.lighthouse.versioned_state import VersionedState
 from elastic_train.net.http_client import RequestRefused
 from elastic_train.net.tls import Tls
 
+_KEPT_QUORUMS = 16
+_RANKS_PER_PAUSE, _PAUSE_S = 256, 0.002
+"""For each so many ranks, the list of late replicas is kept that much longer."""
 _STATES_SERVED = 2
 """Outer steps that a replica serves at once."""
 
@@ -55,13 +60,19 @@ class Registry:
     """The registry's state; thread-safe."""
 
     def __init__(
-        self, clock: Clock | None = None, start: RegistryStart | None = None, window: GraceWindow | None = None
+        self,
+        clock: Clock | None = None,
+        start: RegistryStart | None = None,
+        window: GraceWindow | None = None,
+        heartbeat_timeout_s: float | None = None,
     ) -> None:
         """
         Args:
             clock: times leases and the ``window``.
             start: None: that of a new run.
             window: None: the replicas wait for every living one.
+            heartbeat_timeout_s: the Lighthouse's, if it gets heartbeats for the ``awaited`` replicas. None: it decides
+                by itself for which replicas it waits.
         """
         start = start or RegistryStart()
         self._clock = clock or SystemClock()
@@ -69,8 +80,12 @@ class Registry:
         self._log = CommitLog(start.restarts, start.replicas, lambda epoch: self.state.apply(Changes(epoch=epoch)))
         self._log.remove_dead(self.membership.is_dead)
         self._window = window
-        self._unreached: dict[tuple[Member, int], tuple[int, ...]] = {}
-        """By replica and rank."""
+        self._heartbeat_timeout_s = heartbeat_timeout_s
+        self._late_slots: set[int] = set()
+        self._late_until = -math.inf
+        self._missing: dict[int, set[int]] = {}
+        """By the keys of the last quorums."""
+        self._links = BrokenLinks()
         self._holders: dict[int, Holder] = {}
         self._leases = Leases()
         self._lock = runtime.Lock()
@@ -127,31 +142,47 @@ class Registry:
             return set()
         with self._lock:
             self._window.record(report.member.slot, report.rank, report.waited_s, self._clock.monotonic())
-            return self._late(self._awaited()) if (report.waited_s or 0.0) >= self._window.seconds else set()
+            if (report.waited_s or 0.0) < self._window.seconds:
+                return set()
+            # All ranks ask at about the same time, and each answer goes through the waits of all.
+            if (now := self._clock.monotonic()) >= self._late_until:
+                self._late_slots = self._late(self._awaited())
+                self._late_until = now + self._window.ranks // _RANKS_PER_PAUSE * _PAUSE_S
+            return self._late_slots
 
-    def awaited(self, ahead_s: float = 0.0) -> list[Member]:
-        """Return the replicas for which a quorum must wait, without those that will be late in ``ahead_s``."""
+    def awaited(self) -> list[Member]:
+        """Return the replicas for which a quorum must wait. The Lighthouse's timeout is the last part of a window."""
         with self._lock:
-            late = self._late(awaited := self._awaited(), ahead_s)
+            late = self._late(awaited := self._awaited(), self._heartbeat_timeout_s or 0.0)
             return [member for member in awaited if member.slot not in late]
+
+    def missing_from(self, proposal: Proposal) -> set[int]:
+        """Return the slots without which a quorum should not go ahead. All its members get the same answer.
+
+        That saves time, and has no part in safety. A quorum without the head could commit nothing. And if this process
+        stalls, all heartbeats expire, and the Lighthouse leaves out replicas that are not late.
+        """
+        with self._lock:
+            if proposal.key not in self._missing:
+                absent, holders = set(proposal.absent), {member.slot for member in self._log.holders}
+                missing = holders if holders <= absent else set()
+                if absent and self._heartbeat_timeout_s is not None:
+                    expected = {member.slot for member in self._awaited(with_askers=False)}
+                    missing |= (absent & expected) - self._late(self._awaited(), self._heartbeat_timeout_s)
+                self._missing = dict([*self._missing.items(), (proposal.key, missing)][-_KEPT_QUORUMS:])
+            return self._missing[proposal.key]
 
     def record_links(self, report: LinkReport) -> None:
         """Record which peers a rank cannot reach."""
         with self._lock:
-            is_dead = self.membership.is_dead
-            unreached = self._unreached | {(report.member, report.rank): report.unreached}
-            self._unreached = {key: slots for key, slots in unreached.items() if slots and not is_dead(*key[0])}
+            self._links.record(report)
 
     def cut_off_from(self, member: Member) -> set[int]:
         """Return the slots that train on and have no link with this replica. If there are any, it must sit out."""
         with self._lock:
-            is_dead, progress = self.membership.is_dead, self.state.progress
-            links = [
-                (one.slot, other) for (one, _), slots in self._unreached.items() if not is_dead(*one) for other in slots
-            ]
-            slots = {slot for slot in self.membership.peers if slot not in progress or not progress[slot].left}
-            group = largest_group(slots, links, {holder.slot for holder in self._log.holders})
-        return group.intersection(slot for link in links if member.slot in link for slot in link) - {member.slot}
+            registered = (Member(slot, entry.incarnation) for slot, entry in self.membership.peers.items())
+            replicas = frozenset(other for other in registered if not self.state.has_gone(other))
+            return self._links.cut_off_from(member.slot, replicas, {holder.slot for holder in self._log.holders})
 
     def record_retired(self, slot: int) -> None:
         """Record that a replica is permanently retired."""
@@ -234,14 +265,14 @@ class Registry:
         if self._window is not None:
             self._window.record(slot, 0, 0.0, self._clock.monotonic())
 
-    def _awaited(self) -> list[Member]:
-        """Return the replicas that have asked for a quorum, and the members that hold the head or may hold it."""
+    def _awaited(self, *, with_askers: bool = True) -> list[Member]:
+        """Return the members that hold the head or may hold it, and the replicas that have asked for a quorum."""
         log, progress_by_slot = self._log, self.state.progress
         awaited = {member for member in log.unreported if member.slot not in progress_by_slot}
         for slot, progress in progress_by_slot.items():
             member = Member(slot, progress.incarnation)
             is_expected = progress.is_member and (log.head is None or member in log.holders)
-            if (is_expected or progress.at_sync) and not progress.left:
+            if (is_expected or (with_askers and progress.at_sync)) and not progress.left:
                 awaited.add(member)
         return sorted(awaited)
 
@@ -332,6 +363,8 @@ class RegistryServer:
                 registry.record_suspect(*parse(Member, body))
             case "/retired":
                 registry.record_retired(parse(Retirement, body).slot)
+            case "/quorum":
+                return _slots(registry.missing_from(parse(Proposal, body)))
             case "/vote":
                 return registry.vote(parse(Vote, body))
             case "/confirm":
@@ -339,11 +372,11 @@ class RegistryServer:
             case "/holding":
                 registry.record_holding(parse(Holding, body))
             case "/waiting":
-                return Slots(tuple(sorted(registry.record_wait(parse(WaitReport, body)))))._asdict()
+                return _slots(registry.record_wait(parse(WaitReport, body)))
             case "/links":
                 registry.record_links(parse(LinkReport, body))
             case "/cut_off":
-                return Slots(tuple(sorted(registry.cut_off_from(parse(Member, body)))))._asdict()
+                return _slots(registry.cut_off_from(parse(Member, body)))
             case "/progress":
                 registry.record_progress(parse(Member, body).slot, parse(ReplicaProgress, body))
             case "/readiness":
@@ -359,3 +392,7 @@ class RegistryServer:
             case _:
                 raise ValueError(f"there is no {target!a:.80}")
         return None
+
+
+def _slots(slots: set[int]) -> dict[str, Any]:
+    return Slots(tuple(sorted(slots)))._asdict()

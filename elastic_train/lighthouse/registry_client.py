@@ -20,6 +20,7 @@ from elastic_train.lighthouse.members import (
     Member,
     Membership,
     PeerEntry,
+    Proposal,
     Readiness,
     ReplicaProgress,
     Retirement,
@@ -116,6 +117,12 @@ class RegistryClient:
         """
         self.state.apply(Changes(membership=Membership(ended={slot: incarnation})))
         return self._try_request("/ended", Member(slot, incarnation)._asdict(), timeout_s=_REPORT_TIMEOUT_S)
+
+    def accepts_quorum(self, key: int, members: Collection[Member]) -> bool | None:
+        """Return whether a quorum should go ahead; None if the registry does not answer."""
+        absent = self.membership.peers.keys() - {member.slot for member in members}
+        missing = self._request_slots("/quorum", Proposal(key, tuple(sorted(absent)))._asdict())
+        return None if missing is None else not missing
 
     def report_wait(self, report: WaitReport) -> tuple[int, ...]:
         """Report that a rank waits for its peers, and return the slots that are late."""

@@ -204,12 +204,18 @@ class OrchestrationManager:
         for slot in self._slots:
             if not slot.state.is_end:
                 slot.apply(Trigger.STOP)
-        for outcome in await asyncio.gather(*(slot.shut_down(grace_s) for slot in self._slots), return_exceptions=True):
-            if isinstance(outcome, BaseException):
-                logger.error("a replica could not be shut down", exc_info=outcome)
+        # A replica that is behind goes first. Once the finished ones have ended, it would make their last syncs again.
+        behind = [slot for slot in self._slots if not slot.finished] if any(s.finished for s in self._slots) else []
+        await self._shut_down_slots(behind, 0.0)
+        await self._shut_down_slots([slot for slot in self._slots if slot not in behind], grace_s)
         await self._run.scheduler.close()
         await self._lighthouse.close()
         await self._control.close()
+
+    async def _shut_down_slots(self, slots: list[ReplicaSlot], grace_s: float) -> None:
+        for outcome in await asyncio.gather(*(slot.shut_down(grace_s) for slot in slots), return_exceptions=True):
+            if isinstance(outcome, BaseException):
+                logger.error("a replica could not be shut down", exc_info=outcome)
 
     def _count_live_others(self, slot: int | None) -> int:
         return sum(1 for other in self._slots if other.slot != slot and not other.state.is_end)

@@ -148,6 +148,7 @@ class BareReplica:
             store=store,
             group=group,
             has_gone=registry.state.has_gone,
+            accepts=registry.accepts_quorum,
         )
         connections = Connections(
             EngineSettings(

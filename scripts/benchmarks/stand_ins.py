@@ -38,6 +38,7 @@ from elastic_train.lighthouse.members import (
     Epoch,
     Holding,
     Member,
+    Proposal,
     RegistryStart,
     ReplicaIds,
     ReplicaProgress,
@@ -135,7 +136,7 @@ class _StandIn:
         self._epoch = Epoch()
         self._progress = ReplicaProgress(member.incarnation, -1, at_sync=False, left=False)
         self._kept_group: int | None = None
-        self._waiting_ranks = 0
+        self._is_waiting = False
         self._numbers = itertools.count(1)
         self._calls: dict[int, Future[Any]] = {}
         with HttpClient(crowd.listening.registry, crowd.token, tls=crowd.tls) as connection:
@@ -185,7 +186,7 @@ class _StandIn:
         time.sleep(delay_s)
         parent, ranks = self.commit, len(self._addresses)
         assert parent is not None
-        self.waits_since, self._waiting_ranks = time.monotonic(), ranks
+        self.waits_since, self._is_waiting = time.monotonic(), True
         self._report_progress(at_sync=True)
         quorum = self._lighthouse.quorum(
             replica_id=self._name,
@@ -197,17 +198,17 @@ class _StandIn:
         )
         members, name = len(quorum.participants), f"{quorum.quorum_id} {quorum.created.seconds} {quorum.created.nanos}"
         commit = CommitId(parent.outer_step + 1, int(hashlib.blake2b(name.encode(), digest_size=7).hexdigest(), 16))
-        self.waits_since, self._waiting_ranks = time.monotonic(), 1
+        self.call("/quorum", **Proposal(commit.quorum, ())._asdict()).result(_WAIT.total_seconds())
         self._take(commit, "/vote", lambda: Vote(self.member, self._epoch, commit, parent, members, 1, gives_up=False))
-        self._waiting_ranks, self._kept_group = 0, commit.quorum
+        self._is_waiting, self._kept_group = False, commit.quorum
         self._report_progress(at_sync=False)
         self._publish()
         return members
 
     def report_wait(self) -> None:
-        """Report for the grace window: all ranks wait for a quorum, and rank 0 for the commit."""
-        for rank in range(self._waiting_ranks):
-            self.call("/waiting", **WaitReport(self.member, rank, time.monotonic() - self.waits_since)._asdict())
+        """Report for the grace window: rank 0 waits for a quorum, and for the commit."""
+        if self._is_waiting:
+            self.call("/waiting", **WaitReport(self.member, 0, time.monotonic() - self.waits_since)._asdict())
 
     def _take(self, commit: CommitId, target: str, ask: Callable[[], Vote | Holding]) -> None:
         """Ask until the registry has decided. Raise RuntimeError unless it confirms the commit."""

@@ -146,6 +146,7 @@ class Replica:
             store=store or open_store(HOST),
             group=self.group,
             has_gone=client.state.has_gone,
+            accepts=client.accepts_quorum,
         )
         self._lighthouse = lighthouse
         if replica_group.rank == 0:

@@ -69,11 +69,12 @@ class HeldCommit:
                 self.commit = commit
             return epoch == self.epoch
 
-    def drop(self) -> None:
-        self.commit = None
-        self.report()
+    def return_to(self, commit: CommitId | None) -> None:
+        """Go back to a commit that it has held, or to no state. Each is in the log for as long as a later one is."""
+        self.commit = commit
+        self._report()
 
-    def report(self) -> None:
+    def _report(self) -> None:
         """Tell the registry what this replica holds, without waiting."""
         with self._lock:
             self.epoch, self._reports = self.registry.state.epoch, self._reports + 1
@@ -82,7 +83,7 @@ class HeldCommit:
 
     def _on_change(self) -> None:
         if self.registry.state.epoch != self.epoch:
-            self.report()
+            self._report()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -217,24 +218,23 @@ class Committer:
             return self._make_vote(attempt, epoch, state_hash, gives_up=gives_up)
 
         question = _Question(self._held, "/vote", ask)
-        try:
-            verdict = self._await(question, None if state_hash is None else attempt.commit)
-        except BaseException:
-            # The registry must not count on a replica that leaves without its answer.
-            self._give_up(attempt)
-            self._held.report()
-            raise
+        verdict = self._await(question, None if state_hash is None else attempt.commit, lambda: self._give_up(attempt))
         if question.was_repeated and state_hash is not None and verdict.outcome is not CommitOutcome.STALE:
             outcome = "commit" if verdict.outcome is CommitOutcome.COMMITTED else "abort"
             self._sync_events.on_doubt_resolved(attempt.outer_step + 1, outcome, runtime.monotonic() - began)
         return verdict
 
-    def _await(self, question: _Question, takes: CommitId | None) -> Verdict:
+    def _await(
+        self, question: _Question, takes: CommitId | None, on_leaving: Callable[[], None] = lambda: None
+    ) -> Verdict:
+        before = self._held.commit
         group, deadline = self._replica_group, runtime.monotonic() + self._config.quorum_timeout_s
-        self.is_waiting = group.rank == 0
         try:
             while True:
+                # Not in the broadcast, in which it would wait for a rank of its own replica.
+                self.is_waiting = group.rank == 0
                 verdict = question.poll(takes) if group.rank == 0 else _UNDECIDED
+                self.is_waiting = False
                 message = [*verdict, runtime.monotonic() > deadline, question.is_in_exchange]
                 outcome, state_hash, is_overdue, is_in_exchange = group.broadcast(message).wait()
                 if outcome != CommitOutcome.UNDECIDED:
@@ -243,8 +243,12 @@ class Committer:
                     raise SyncFailed("the sync coordinator did not answer within diloco.quorum_timeout_s")
                 self._sync_events.on_wait("the commit", lambda: "a replica or the sync coordinator is silent")
                 (self._hooks.on_alive if is_in_exchange else self._hooks.on_wait)()
+        except BaseException:
+            # The registry must not count on a replica that leaves without its answer.
+            on_leaving()
+            self._held.return_to(before)
+            raise
         finally:
-            self.is_waiting = False
             self._sync_events.on_wait_ended()
         if outcome == CommitOutcome.COMMITTED and takes is not None and group.rank != 0:
             self._held.commit = takes

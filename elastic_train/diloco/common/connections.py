@@ -23,6 +23,7 @@ from elastic_train.diloco.frozen import FrozenParameters
 from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
 from elastic_train.event_types import LINK_WAIT
 from elastic_train.exchange.reconfigurable_group import Group
+from elastic_train.futures import in_daemon_thread
 from elastic_train.lighthouse.members import JoinStage, LinkReport, WaitReport
 from elastic_train.peer_ckpt.client import PeerClient
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
@@ -134,8 +135,9 @@ class Connections:
 
     def sit_out_if_cut_off(self, suspects: Collection[int]) -> bool:
         """Probe the links to these slots. If the run goes on without this replica, wait for them, and return True."""
-        self._link_probe.probe(set(suspects) - {self.settings.slot})
-        self.replica_group.barrier()
+        probing = in_daemon_thread(self._link_probe.probe, set(suspects) - {self.settings.slot})
+        while not self.replica_group.all(bool(runtime.wait([probing], _POLL_S).done)):
+            self._hooks.on_quorum_wait()
         if has_waited := self._wait_while_cut_off():
             self.open_membership()
         return has_waited
@@ -193,7 +195,7 @@ class Connections:
     def drop_state(self) -> None:
         """Give up the state, so that neither the controller nor the registry counts on it."""
         self._hooks.drop_state()
-        self.held.drop()
+        self.held.return_to(None)
         self.endpoint.set_state(None, 0)
 
     def extend_retired(self, retired: tuple[int, ...], common_count: int) -> tuple[int, ...]:

@@ -46,8 +46,7 @@ class GraceTimer:
         request, period_s = self._request, grace_s / _REPORTS_PER_WINDOW
         while not self._closed.wait(min(period_s, left_s) if (left_s := grace_s - self._waited_s()) > 0 else period_s):
             # A thread that hangs anywhere else waits for no peer, so its replica falls silent.
-            awaits_quorum = request.pending and not request.is_answered
-            if not (awaits_quorum or self._peer_group.is_busy or self._awaits_verdict()):
+            if not (request.awaits_peers or self._peer_group.is_busy or self._awaits_verdict()):
                 continue
             quorum, waited_s = request.quorum, self._waited_s()
             late = self._report(waited_s if waited_s >= 0 else None)

@@ -112,11 +112,13 @@ class QuorumRequest:
         store: TCPStore,
         group: Group,
         has_gone: Callable[[Member], bool],
+        accepts: Callable[[int, Sequence[Member]], bool | None],
     ) -> None:
         """
         Args:
             store: the replica's own, which rank 0 hosts.
             has_gone: whether a replica is known to have ended, or to have left.
+            accepts: as ``RegistryClient.accepts_quorum``.
         """
         self.quorum: Quorum | None = None
         """Of the last request, as soon as it is known. Its group may not be set up."""
@@ -126,6 +128,7 @@ class QuorumRequest:
         self._store = store
         self._group = group
         self._has_gone = has_gone
+        self._accepts = accepts
         self._client: Any = None
         self._receiver: TCPStore | None = None
         """The other ranks' own connection to the store, since their wait for the answer blocks it."""
@@ -147,6 +150,11 @@ class QuorumRequest:
     def is_answered(self) -> bool:
         """Whether the pending request has its group, or has failed."""
         return (request := self._request) is not None and request.done()
+
+    @property
+    def awaits_peers(self) -> bool:
+        """Whether the pending request waits for other replicas, and not just for this one's rank 0."""
+        return self.pending and not self.is_answered and (self._rank == 0 or self.quorum is not None)
 
     def open(self) -> bool:
         """Have the Lighthouse count this replica from now on. Return False on rank 0 if it does not answer."""
@@ -232,36 +240,44 @@ class QuorumRequest:
                 request.set_exception(result)
 
     def _ask(self, request: runtime.Future[Quorum], number: int, outer_step: int, kept_group: int | None) -> _Answer:
-        """Ask until the Lighthouse answers, also across its restarts, and pass the answer on."""
-        while True:
-            try:
-                formed = self._client.quorum(
-                    replica_id=self._ids.of(self._settings.member),
-                    timeout=_NEVER,
-                    store_address=f"{self._store.host}:{self._store.port}",
-                    step=outer_step,
-                    world_size=self._ranks,
-                    data=None if kept_group is None else {"group": kept_group},
-                )
-                break
-            except (RuntimeError, TimeoutError) as error:
-                if request.done():
-                    raise
-                logger.debug("the request for a quorum failed: %s", error)
-                runtime.Event().wait(_RETRY_S)
+        """Ask until there is a quorum that the registry accepts, also across restarts of both, and pass it on."""
+        answer = None
+        while not request.done():
+            answer = answer or self._ask_lighthouse(outer_step, kept_group)
+            members = [] if answer is None else list(filter(None, map(self._ids.member, answer.replica_ids)))
+            is_accepted = answer is not None and self._accepts(answer.key, members)
+            if answer is not None and is_accepted:
+                if self._ranks > 1:
+                    self._store.set(f"quorum/{number}", json.dumps(answer))
+                    self._store.delete_key(f"quorum/{number - 2}")
+                return answer
+            # Without the registry's answer, the other members may be waiting in this quorum.
+            answer = answer if is_accepted is None else None
+            runtime.Event().wait(_RETRY_S)
+        raise QuorumFailed("the request was given up")
+
+    def _ask_lighthouse(self, outer_step: int, kept_group: int | None) -> _Answer | None:
+        try:
+            formed = self._client.quorum(
+                replica_id=self._ids.of(self._settings.member),
+                timeout=_NEVER,
+                store_address=f"{self._store.host}:{self._store.port}",
+                step=outer_step,
+                world_size=self._ranks,
+                data=None if kept_group is None else {"group": kept_group},
+            )
+        except (RuntimeError, TimeoutError) as error:
+            logger.debug("the request for a quorum failed: %s", error)
+            return None
         created, members = formed.created, formed.participants
         name = f"{formed.quorum_id} {created.seconds} {created.nanos}".encode()
-        answer = _Answer(
+        return _Answer(
             key=int.from_bytes(hashlib.blake2b(name, digest_size=7).digest(), "big"),
             number=formed.quorum_id,
             replica_ids=[member.replica_id for member in members],
             stores=[member.store_address for member in members],
             kept_groups=[(member.data or {}).get("group") for member in members],
         )
-        if self._ranks > 1:
-            self._store.set(f"quorum/{number}", json.dumps(answer))
-            self._store.delete_key(f"quorum/{number - 2}")
-        return answer
 
     def _receive(self, number: int) -> _Answer:
         if self._receiver is None:

@@ -48,7 +48,7 @@ from elastic_train.diloco.int_record import float_bits, float_of
 from elastic_train.diloco.interval import Trained
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.diloco.updates.engine import ElasticEngine
-from elastic_train.lighthouse.members import Member
+from elastic_train.lighthouse.members import CommitId, Member
 from elastic_train.tensors.hashes import combine, hash_text
 from elastic_train.tensors.shards import export_tensors
 
@@ -509,6 +509,7 @@ class GradientEngine(OuterSync):
             self._connections.endpoint.server.make_snapshot = self._donor.make_snapshot
         self._runner.abandon()
         self._state.load(WHOLE, kept.tensors)
+        self._connections.held.return_to(CommitId(kept.report.outer_step, kept.report.quorum))
         self._hooks.load_counters(kept.header["extra"])
         self._retired, self._opener.members = (), []
         self._adopt(kept.report.outer_step, kept.header)

@@ -555,6 +555,7 @@ class ElasticEngine(OuterSync):
 
     def _request_quorum_early(self) -> None:
         """Request a quorum after loading a peer's state. Training goes on until the peers arrive."""
+        self._connections.grace.expects_peers_at = math.inf
         self._connections.open_membership()
         self._connections.group_planner.enter(JoinStage.ANNOUNCED)
         self._connections.request_quorum(self.outer_step)

@@ -134,7 +134,7 @@ class History:
 
     def drop_state(self, replica):
         if replica.question is None:
-            replica.held.drop()
+            replica.held.return_to(None)
 
     def die(self, replica):
         replica.is_alive = False

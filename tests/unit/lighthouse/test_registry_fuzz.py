@@ -37,6 +37,7 @@ REQUESTS = {
     "/waiting": {"member": [1, 2], "rank": 0, "waited_s": 2.5},
     "/links": {"member": [1, 2], "rank": 0, "unreached": [0]},
     "/cut_off": MEMBER,
+    "/quorum": {"key": 7, "absent": [1]},
     "/donors": MEMBER | {"host": "a", "at_least": 0, "at_most": 9, "count": 2, "among": [0], "avoid": [[0, 1]]},
 }
 

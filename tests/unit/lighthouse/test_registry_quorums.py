@@ -11,6 +11,7 @@ from elastic_train.lighthouse.members import (
     Member,
     Membership,
     PeerEntry,
+    Proposal,
     RegistryStart,
     ReplicaProgress,
     Vote,
@@ -34,10 +35,10 @@ def join(registry, slot, commit=START, incarnation=0):
     progress(registry, slot, incarnation)
 
 
-def training(*commits, grace_s=None, clock=None):
+def training(*commits, grace_s=None, clock=None, heartbeat_timeout_s=0.0):
     """Return the registry of members that have held these commits for long, by slot."""
     clock = clock or ManualClock()
-    registry = Registry(clock, window=grace_s and GraceWindow(grace_s, 1))
+    registry = Registry(clock, window=grace_s and GraceWindow(grace_s, 1), heartbeat_timeout_s=heartbeat_timeout_s)
     for slot, commit in enumerate(commits):
         join(registry, slot, commit)
     clock.advance(10 * GRACE_S)
@@ -48,8 +49,8 @@ def vote_of(registry, slot, *, of=1, gives_up=False):
     return Vote(Member(slot, 0), registry.state.epoch, FIRST, START, of, 7, gives_up)
 
 
-def awaited(registry, ahead_s=0.0):
-    return [member.slot for member in registry.awaited(ahead_s)]
+def awaited(registry):
+    return [member.slot for member in registry.awaited()]
 
 
 def wait(registry, slot, waited_s):
@@ -94,10 +95,16 @@ def test_a_restarted_registry_awaits_every_living_replica_until_it_knows_the_hea
 def test_a_late_member_is_not_awaited_and_is_named_to_the_ranks_whose_window_is_over():
     registry = training(START, START, START, grace_s=GRACE_S)
     assert [wait(registry, slot, GRACE_S - 1) for slot in (0, 1)] == [set(), set()]
-    assert (awaited(registry), awaited(registry, ahead_s=1.0)) == ([0, 1, 2], [0, 1])
+    assert awaited(registry) == [0, 1, 2]
     assert [wait(registry, slot, GRACE_S) for slot in (0, 1)] == [set(), {2}]
     assert awaited(registry) == [0, 1]
     assert registry.record_wait(WaitReport(Member(0, 0), 1, 1.0)) == set()
+
+
+def test_the_heartbeats_for_a_late_member_end_so_that_the_last_expires_with_the_window():
+    registry = training(START, START, START, grace_s=GRACE_S, heartbeat_timeout_s=1.0)
+    assert [wait(registry, slot, GRACE_S - 1) for slot in (0, 1)] == [set(), set()]
+    assert awaited(registry) == [0, 1]
 
 
 @pytest.mark.parametrize(
@@ -191,3 +198,28 @@ def test_a_report_ends_with_its_sender_but_outlives_the_replica_that_it_names():
     assert registry.cut_off_from(Member(1, 1)) == {0}
     join(registry, 0, incarnation=1)
     assert registry.cut_off_from(Member(1, 1)) == set()
+
+
+def missing(registry, key, *absent):
+    return registry.missing_from(Proposal(key, absent))
+
+
+def test_a_quorum_that_lacks_an_awaited_member_is_refused_alike_for_all_its_members():
+    registry = training(START, START, START)
+    assert (missing(registry, 1), missing(registry, 2, 2)) == (set(), {2})
+    registry.record_ended(2, 0)
+    assert (missing(registry, 2, 2), missing(registry, 3, 2)) == ({2}, set())
+
+
+def test_a_quorum_may_lack_a_late_member():
+    registry = training(START, START, grace_s=GRACE_S)
+    assert missing(registry, 1, 1) == {1}
+    wait(registry, 0, GRACE_S)
+    assert missing(registry, 2, 1) == set()
+
+
+def test_a_quorum_of_an_external_lighthouse_needs_only_a_replica_with_the_head():
+    registry = training(START, START, START, heartbeat_timeout_s=None)
+    assert missing(registry, 1, 0, 1) == set()
+    registry.vote(vote_of(registry, 0))
+    assert (missing(registry, 2, 0), missing(registry, 3, 1, 2)) == ({0}, set())

@@ -139,6 +139,7 @@ class ElasticBuilder(EngineBuilder):
             store=store,
             group=group,
             has_gone=self._held.registry.state.has_gone,
+            accepts=self._held.registry.accepts_quorum,
         )
         return Connections(
             EngineSettings(

@@ -166,7 +166,7 @@ def test_all_ranks_show_signs_of_life_while_a_vote_is_missing(keep):
     # So a drain lets the exchange end.
     assert not any(rank.hooks.of("on_wait") for rank in run.replicas[0])
     assert run.held() == [PARENT] * 2
-    assert [rank.committer.is_waiting for rank in run.replicas[0]] == [True, False]
+    wait_until(lambda: [rank.committer.is_waiting for rank in run.replicas[0]] == [True, False])
     assert outcomes(first, run.vote(1)) == [COMMITTED] * 2
     assert not run.replicas[0][0].committer.is_waiting
 
@@ -375,7 +375,7 @@ def test_a_confirmation_that_arrives_after_the_report_for_a_new_epoch_is_ignored
 def test_a_replica_that_drops_the_head_lets_the_others_go_on_from_their_commit(keep):
     run = Run(keep, [PARENT, CHILD])
     before = run.registry.state.epoch
-    run.replicas[1][0].held.drop()
+    run.replicas[1][0].held.return_to(None)
     wait_until(lambda: run.registry.state.epoch > before)
     assert not run.confirm(1, CHILD)
     run.commit_alone(0, RIVAL)

@@ -22,7 +22,7 @@ class Rank:
         self.clock, self.threads, self.until = ManualClock(), [], 0.0
         self.reports, self.reasons = [], []
         self.late, self.awaits_verdict = lambda: (), False
-        self.request = SimpleNamespace(pending=False, is_answered=False, quorum=None, give_up=self.reasons.append)
+        self.request = SimpleNamespace(awaits_peers=False, quorum=None, give_up=self.reasons.append)
         self.peer_group = SimpleNamespace(is_busy=False, completed_at=0.0)
         runtime = SimpleNamespace(
             monotonic=self.clock.monotonic,
@@ -61,20 +61,18 @@ def test_without_a_window_there_is_no_thread(monkeypatch):
 
 @pytest.mark.parametrize("waits_for", ["a quorum", "a collective", "the votes"])
 def test_a_rank_reports_its_wait_several_times_in_a_window(rank, waits_for):
-    rank.request.pending = waits_for == "a quorum"
+    rank.request.awaits_peers = waits_for == "a quorum"
     rank.peer_group.is_busy = waits_for == "a collective"
     rank.awaits_verdict = waits_for == "the votes"
     assert rank.run(10) == [2, 4, 6, 8, 10]
 
 
-@pytest.mark.parametrize("has_asked", [False, True])
-def test_a_rank_that_hangs_elsewhere_falls_silent(rank, has_asked):
-    rank.request.pending = rank.request.is_answered = has_asked
+def test_a_rank_that_hangs_elsewhere_falls_silent(rank):
     assert rank.run(20) == []
 
 
 def test_an_early_request_counts_from_the_expected_time_and_a_report_comes_as_the_window_ends(rank):
-    rank.request.pending, rank.timer.expects_peers_at = True, math.inf
+    rank.request.awaits_peers, rank.timer.expects_peers_at = True, math.inf
     assert rank.run(2) == [None]
     rank.timer.expects_peers_at = 5.0
     assert rank.run(11) == [None, 1, 3, 5, 7, 8]
@@ -97,7 +95,7 @@ def test_a_rank_gives_up_for_late_members_once_its_own_window_is_over(rank):
 
 @pytest.mark.parametrize("quorum", [None, QUORUM], ids=["no quorum", "a quorum without it"])
 def test_a_late_replica_that_is_no_member_ends_nothing(rank, quorum):
-    rank.request.pending, rank.request.quorum, rank.late = True, quorum, lambda: (7,)
+    rank.request.awaits_peers, rank.request.quorum, rank.late = True, quorum, lambda: (7,)
     assert (rank.run(20)[-1], rank.reasons) == (20, [])
 
 

@@ -44,7 +44,12 @@ class Rank:
             address="", member=member, token=TOKEN, connect_timeout_s=NEVER_S, sends_heartbeats=False
         )
         self.request = QuorumRequest(
-            settings, replica_group=Alone(), store=run.store, group=self.group, has_gone=lambda peer: peer in run.dead
+            settings,
+            replica_group=Alone(),
+            store=run.store,
+            group=self.group,
+            has_gone=lambda peer: peer in run.dead,
+            accepts=lambda *_: True,
         )
         assert self.request.open()
 

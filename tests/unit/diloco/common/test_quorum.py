@@ -38,7 +38,12 @@ class Rank:
             sends_heartbeats=sends_heartbeats,
         )
         self.request = QuorumRequest(
-            settings, replica_group=replica_group, store=store, group=self.group, has_gone=lambda peer: peer in run.dead
+            settings,
+            replica_group=replica_group,
+            store=store,
+            group=self.group,
+            has_gone=lambda peer: peer in run.dead,
+            accepts=lambda key, members: run.accepts(member, key),
         )
 
     def take(self):
@@ -63,7 +68,7 @@ class Run:
         self._keep = keep
         self._port = keep(ReservedPort(HOST, 0)).number
         self.address = f"http://{HOST}:{self._port}"
-        self.dead, self.set_ups = set(), []
+        self.dead, self.set_ups, self.accepts = set(), [], lambda member, key: True
         self.open()
 
     def open(self):
@@ -123,6 +128,22 @@ def meet(ranks, *, offering=()):
     return quorums[0]
 
 
+def test_a_quorum_that_the_registry_refuses_is_replaced_and_one_without_its_answer_is_kept(run):
+    pair = run.start(0) + run.start(1)
+    asked = {rank.member: [] for rank in pair}
+
+    def accepts(member, key):
+        asked[member].append(key)
+        return (False, None, True)[len(asked[member]) - 1]
+
+    run.accepts = accepts
+    quorum = meet(pair)
+
+    for refused, *rest in asked.values():
+        assert refused != quorum.key
+        assert rest == [quorum.key] * 2
+
+
 def test_a_request_is_pending_until_its_quorum_is_taken(run):
     first, second = pair = run.start(2, 3) + run.start(10)
     request = first.request
@@ -131,8 +152,10 @@ def test_a_request_is_pending_until_its_quorum_is_taken(run):
     request.send(3)
     request.send(4)
     assert (request.pending, request.is_answered, request.wait(0), request.quorum) == (True, False, False, None)
+    assert request.awaits_peers
     second.request.send(3)
     assert (request.wait(WAIT_S), request.pending, request.is_answered) == (True, True, True)
+    assert not request.awaits_peers
     quorums = [rank.take() for rank in pair]
 
     assert (request.pending, request.is_answered, request.wait(0), request.quorum) == (False, False, True, quorums[0])

@@ -147,6 +147,45 @@ def test_with_a_window_one_of_two_replicas_makes_the_first_sync_while_the_other_
     assert commits[-1][1] == [0, 1]
 
 
+@pytest.mark.parametrize("rank", [0, 1])
+def test_a_rank_that_waits_for_its_own_replica_does_not_keep_that_in_the_window(in_own_process, rank):
+    hang = Fault(kind=Kind.PAUSE, slot=1, rank=rank, seconds=12.0, outer_step=1, point="quorum", watched=1)
+    settings = Settings(ranks=2, grace_s=1.0, has_default_timeouts=True)
+
+    outcome = in_own_process(play, Schedule(0, settings, (hang,)))
+
+    assert (outcome.violations, named(outcome, "sync_committed")[-1]["participants"]) == ([], [0])
+
+
+def test_a_replica_that_is_behind_waits_for_a_joiner_that_alone_has_the_head(in_own_process):
+    faults = (
+        Fault(kind=Kind.PAUSE, slot=1, point="step", watched=1, outer_step=1, seconds=3.0),
+        Fault(kind=Kind.KILL, slot=2, outer_step=3),
+        Fault(kind=Kind.SLOW, slot=2, watched=2, point="heal_finished", seconds=8.0),
+        Fault(kind=Kind.KILL, slot=0),
+    )
+    settings = Settings(replicas=3, steps=100, grace_s=0.3, has_default_timeouts=True)
+
+    outcome = in_own_process(play, Schedule(0, settings, faults))
+
+    assert (outcome.violations, [event["cause"] for event in named(outcome, "failure_detected")]) == (
+        [],
+        ["signal"] * 2,
+    )
+
+
+def test_a_joiner_that_is_far_behind_makes_no_sync_after_the_run_has_finished(in_own_process):
+    faults = (
+        Fault(kind=Kind.KILL, slot=1, outer_step=1),
+        Fault(kind=Kind.SLOW, slot=1, watched=1, point="heal_finished", seconds=8.0),
+    )
+
+    outcome = in_own_process(play, Schedule(0, Settings(checkpoint_interval=4, has_default_timeouts=True), faults))
+
+    assert (outcome.violations, [event["replica"] for event in named(outcome, "replica_finished")]) == ([], [0])
+    assert [1] not in [event["participants"] for event in named(outcome, "sync_committed")]
+
+
 def test_a_replica_that_takes_over_a_batch_is_not_late_for_that(in_own_process):
     settings = Settings(replicas=3, steps=8, gradient_steps=8, grace_s=0.3, step_s=1.0, build_s=8.0)
 
