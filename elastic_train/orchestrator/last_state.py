@@ -77,7 +77,7 @@ def spare_orphans_if_needed(
     The log alone cannot show that it is safe. Say the last event of replica 1 names outer step 7. It may have committed
     outer step 8 since, and the event was lost with its actor. A checkpoint of outer step 7 then saves too little, and
     so does a joiner that has loaded outer step 7. Only one of ``RunAttempt.members`` can have that commit too, so one
-    of those must train on.
+    of those must train on, and must not be behind.
 
     Args:
         cause: of the loss.
@@ -95,7 +95,8 @@ def spare_orphans_if_needed(
 
     def is_safe() -> bool:
         staying_members = run_attempt.holders & run_attempt.members - run_attempt.leaving
-        return bool(staying_members) and run_attempt.is_safe(outer_step)
+        steps = (run_attempt.outer_steps.get(slot, run_attempt.first_outer_step) for slot in staying_members)
+        return max(steps, default=-1) >= outer_step
 
     async def wait_until_safe() -> None:
         while not is_safe():
