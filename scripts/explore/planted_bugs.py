@@ -178,4 +178,5 @@ def _changed(function: object, change: Change) -> CodeType:
         raise LookupError(f"{change.function} has {change.old!r} {source.count(change.old)} times, not once")
     text = "from __future__ import annotations\n" + source.replace(change.old, change.new)
     module = compile(text, f"<{change.function} with a bug>", "exec")
-    return next(constant for constant in module.co_consts if isinstance(constant, CodeType))
+    # Lambdas among its defaults come first.
+    return [constant for constant in module.co_consts if isinstance(constant, CodeType)][-1]

@@ -295,7 +295,10 @@ class _FaultDrawer:
             chains += [self._lost_verdict, self._lost_head] * 2
             chains += [self._doubt] * 2 if settings.hosts else []
             chains += [self._missed_vote] * 2 if settings.hosts and settings.gradient_steps else []
-            chains += [self._straggler] * 6 if settings.grace_s else []
+            chains += [self._straggler] * 6 + [self._left_behind] * 2 if settings.grace_s else []
+            # The short lease ends sooner than the controller gives a host up.
+            if settings.grace_s and settings.hosts and settings.has_default_timeouts:
+                chains += [self._cut_off_head] * 20
         faults: list[Fault] = []
         for _ in range(chance.choice((1, 1, 2, 2, 3))):
             first, *rest = chance.choice(chains)()
@@ -357,7 +360,32 @@ class _FaultDrawer:
         late_s = chance.uniform(0.1, 0.4) if chance.random() < 0.8 else 6.0
         seconds = round((settings.grace_s or 0.0) + late_s + settings.step_s, 2)
         kind, point = chance.choice((Kind.SLOW, Kind.SLOW, Kind.PAUSE)), chance.choice(("step", *SYNC_POINTS))
-        yield self._fault(kind, chance.choice(self._slots), seconds=seconds, point=point)
+        slot = chance.choice(self._slots)
+        if chance.random() < 0.2:
+            yield self._fault(Kind.NAN, slot, point="step")
+        yield self._fault(kind, slot, seconds=seconds, point=point)
+
+    def _left_behind(self) -> Iterator[Fault]:
+        """The others go on without a late replica, and stall around their commit. Then they or the registry die."""
+        chance = self._chance
+        late, *others = chance.sample(self._slots, len(self._slots))
+        seconds = (self._settings.grace_s or 0.0) + 0.6
+        yield self._fault(Kind.SLOW, late, rank=0, point=chance.choice(("step", "answered")), seconds=seconds)
+        point, skips = chance.choice((("vote", 0), ("commit", 0), ("commit", 1), ("commit", 1)))
+        yield self._fault(Kind.SLOW, others[0], point=point, skips=skips, seconds=round(chance.uniform(2.0, 5.0), 2))
+        if point == "vote":
+            return
+        if chance.random() < 0.5:
+            yield self._fault(Kind.KILL_LIGHTHOUSE, late)
+        else:
+            yield from (self._fault(Kind.KILL, slot) for slot in others)
+
+    def _cut_off_head(self) -> Iterator[Fault]:
+        """The others commit without a late replica, and are then cut off from it and the controller."""
+        late, first, *rest = self._chance.sample(self._slots, len(self._slots))
+        yield self._fault(Kind.SLOW, late, point="step", seconds=(self._settings.grace_s or 0.0) + 3.0)
+        yield self._fault(Kind.CUT, first, peers=(CONTROLLER, late), seconds=30.0, point="commit", skips=1)
+        yield from (self._fault(Kind.CUT, slot, peers=(CONTROLLER, late), seconds=30.0) for slot in rest)
 
     def _lost_verdict(self) -> Iterator[Fault]:
         """The registry dies when some replicas have its answer, and one of them is held up."""
@@ -369,9 +397,8 @@ class _FaultDrawer:
             kind, point = chance.choice(((Kind.PAUSE, "voted"), (Kind.SLOW, "answered"), (Kind.SLOW, "answered")))
             yield self._fault(kind, slot, rank=0, point=point)
         # With a grace window the others may have gone on by then.
-        yield self._fault(
-            Kind.KILL_LIGHTHOUSE, other, point=chance.choice(("", "commit")), skips=chance.choice((0, 0, 1))
-        )
+        point, skips = chance.choice((("", 0), ("commit", 0), ("commit", 1), ("commit", 2)))
+        yield self._fault(Kind.KILL_LIGHTHOUSE, other, point=point, skips=skips)
         if chance.random() < 0.6:
             yield self._fault(chance.choice((Kind.KILL, Kind.PAUSE)), other, delay_s=round(chance.random() * 0.1, 3))
 

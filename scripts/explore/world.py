@@ -419,6 +419,8 @@ class World(logging.Handler):
                 self._violate("no_crash", event.get("traceback") or event["error"])
             case "failure_detected" if self._is_harmless() and event["cause"] != "preempted":
                 self._violate("progress", f"replica {event['replica']} has failed without a cause: {event['error']}")
+            case "failure_detected" if event["cause"] == "comm_error" and self._is_harmless(kills=1):
+                self._violate("progress", f"replica {event['replica']} has failed for one death: {event['error']}")
             case "failure_detected" if self._has_one_cut():
                 self._violate("progress", f"replica {event['replica']} has failed for a broken link: {event['error']}")
             case "run_restored" if self._has_only_partitions():
@@ -511,12 +513,13 @@ class World(logging.Handler):
         if event["event"] == "sync_committed":
             self._unreported[event["replica"]] = event["outer_step"]
 
-    def _is_harmless(self) -> bool:
-        """Return whether the faults so far have only made replicas wait, for less than any timeout."""
+    def _is_harmless(self, *, kills: int = 0) -> bool:
+        """Return whether the faults so far, but for so many kills, were only waits, shorter than any timeout."""
         faults, config = self._injector.struck, self._config
         limit_s = min(config.diloco.timeout_s, config.recovery.silence_timeout_s) - 1.0
-        only_waits = all(fault.kind in (Kind.PAUSE, Kind.SLOW, Kind.STALL_DISK, Kind.FILL_DISK) for fault in faults)
-        return only_waits and sum(fault.seconds for fault in faults) < limit_s
+        waits = (Kind.PAUSE, Kind.SLOW, Kind.STALL_DISK, Kind.FILL_DISK)
+        others = [fault.kind for fault in faults if fault.kind not in waits]
+        return others == [Kind.KILL] * kills and sum(fault.seconds for fault in faults) < limit_s
 
     def _watch_progress(self, _: None) -> None:
         config = self._config

@@ -128,6 +128,10 @@ class _Question:
         self._answer: runtime.Future[Any] | None = None
 
     @property
+    def is_unanswered(self) -> bool:
+        return (answer := self._answer) is not None and not answer.done()
+
+    @property
     def is_in_exchange(self) -> bool:
         """Whether it only waits for the other votes. That ends in time, so a drain does not break it off."""
         is_open = self._answer is not None and not self.was_repeated
@@ -168,13 +172,18 @@ class Committer:
         hooks: LoopHooks,
         sync_events: SyncListener,
     ) -> None:
-        self.is_waiting = False
+        self._question: _Question | None = None
         self._held = held
         self._config = config
         self._replica_group = replica_group
         self._group = group
         self._hooks = hooks
         self._sync_events = sync_events
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether this rank's last question has no answer yet. Any thread may read it."""
+        return self._question is not None and self._question.is_unanswered
 
     def vote(self, attempt: AttemptResult, rank_hash: int) -> CommitResult:
         """Vote on an attempt, and return its end. ``rank_hash`` is that of this rank's candidate."""
@@ -227,14 +236,11 @@ class Committer:
     def _await(
         self, question: _Question, takes: CommitId | None, on_leaving: Callable[[], None] = lambda: None
     ) -> Verdict:
-        before = self._held.commit
+        before, self._question = self._held.commit, question
         group, deadline = self._replica_group, runtime.monotonic() + self._config.quorum_timeout_s
         try:
             while True:
-                # Not in the broadcast, in which it would wait for a rank of its own replica.
-                self.is_waiting = group.rank == 0
                 verdict = question.poll(takes) if group.rank == 0 else _UNDECIDED
-                self.is_waiting = False
                 message = [*verdict, runtime.monotonic() > deadline, question.is_in_exchange]
                 outcome, state_hash, is_overdue, is_in_exchange = group.broadcast(message).wait()
                 if outcome != CommitOutcome.UNDECIDED:

@@ -157,6 +157,25 @@ def test_a_rank_that_waits_for_its_own_replica_does_not_keep_that_in_the_window(
     assert (outcome.violations, named(outcome, "sync_committed")[-1]["participants"]) == ([], [0])
 
 
+def test_a_replica_that_hangs_after_the_registrys_answer_is_late(in_own_process):
+    hang = Fault(kind=Kind.SLOW, seconds=4.0, outer_step=1, point="answered")
+
+    outcome = in_own_process(play, Schedule(0, Settings(grace_s=0.3), (hang,)))
+
+    assert outcome.violations == []
+    assert [1] in [event["participants"] for event in named(outcome, "sync_committed")]
+
+
+def test_orphans_write_if_the_only_other_member_is_behind_the_last_checkpoint(in_own_process):
+    faults = (
+        Fault(kind=Kind.PAUSE, slot=1, point="step", watched=1, outer_step=0, seconds=5.0),
+        Fault(kind=Kind.KILL_ACTOR, point="quorum", skips=2),
+    )
+    settings = Settings(steps=20, step_s=0.1, grace_s=0.3, checkpoint_interval=2)
+
+    assert in_own_process(play, Schedule(0, settings, faults)).violations == []
+
+
 def test_a_replica_that_is_behind_waits_for_a_joiner_that_alone_has_the_head(in_own_process):
     faults = (
         Fault(kind=Kind.PAUSE, slot=1, point="step", watched=1, outer_step=1, seconds=3.0),
@@ -187,11 +206,12 @@ def test_a_joiner_that_is_far_behind_makes_no_sync_after_the_run_has_finished(in
 
 
 def test_a_replica_that_takes_over_a_batch_is_not_late_for_that(in_own_process):
-    settings = Settings(replicas=3, steps=8, gradient_steps=8, grace_s=0.3, step_s=1.0, build_s=8.0)
+    settings = Settings(replicas=3, steps=8, gradient_steps=8, grace_s=0.6, step_s=1.0, build_s=8.0)
 
     outcome = in_own_process(play, Schedule(0, settings, (Fault(kind=Kind.KILL, slot=2, outer_step=1),)))
 
     assert (outcome.violations, named(outcome, "fenced")) == ([], [])
+    assert not any("grace_s" in event["error"] for event in named(outcome, "sync_retried"))
     assert [0, 1] in [event["participants"] for event in named(outcome, "sync_committed")]
 
 
