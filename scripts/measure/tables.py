@@ -124,7 +124,7 @@ def _recovery(figures: Figures) -> str:
     wait_s = max(recovery["survivor_wait_worst_s"], recovery["survivor_outage_wait_worst_s"] or 0)
     return (
         f"{rendered}\n\nIn {recovery['donors'].count(0)} of the {recovery['kills']} recoveries, the restarted replica "
-        "found its state still in its host's memory, and another replica only confirmed that it was current. In the "
+        "found its state still in its host's memory, and the registry only confirmed that it was current. In the "
         f"rest it fetched the state from the other replicas. No surviving replica waited more than {wait_s:.2f} s "
         "at a sync."
     )
