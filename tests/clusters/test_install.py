@@ -29,7 +29,12 @@ THROUGH_A_KILL = {
     "lighthouse.min_replicas": 2,
     "recovery.standby": "false",
 }
-EXCHANGE_TESTS = ("exchange", "diloco/test_peer_collectives.py", "diloco/test_attempt.py", "peer_ckpt/test_channel.py")
+EXCHANGE_TESTS = (
+    "exchange",
+    "diloco/common/test_peer_collectives.py",
+    "diloco/updates/test_attempt.py",
+    "peer_ckpt/test_channel.py",
+)
 
 
 @pytest.fixture(autouse=True)
