@@ -263,5 +263,6 @@ def test_a_fenced_and_drained_run_with_muon_resumes_with_other_replicas_changes_
     third = start(launch, two | GRADIENTS | {"training.steps": end + 3}, "--resume", str(second.run_dir), name="third")
     check_success(third)
     assert list(curve(third)) == [end + 1, end + 2, end + 3]
-    assert curve(third)[end + 1] < curve(first)[1] - 0.5
+    # It goes on from what was learned. How much that is depends on when the drain came.
+    assert curve(third)[end + 1] < (curve(first)[1] + second.metrics()[-1]["loss"]) / 2
     assert any("drops the outer momentum" in note["text"] for note in named(third, "note"))
