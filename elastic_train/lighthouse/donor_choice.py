@@ -7,153 +7,92 @@ and its own recent assignments.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
-from typing import Annotated
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
 
-from pydantic import Field
-
-from elastic_train.lighthouse.members import CommitId, Count, Member, Slot, Text
+from elastic_train.lighthouse.members import INT64, CommitId, DonorOffer, DonorRequest, Member, Membership, ServedState
 
 LEASE_S = 60.0
 """Seconds until an unreleased lease expires. A longer transfer still counts, through the load that its donors report.
 """
+_STATES_SERVED = 2
+"""Outer steps that a replica serves at once."""
 
 
-@dataclass(frozen=True, kw_only=True)
-class HeldState:
-    """A state that a replica serves."""
-
-    commit: CommitId
-    state_hash: int
-    """Over all its ranks, signed 64 bit."""
-
-    @property
-    def outer_step(self) -> int:
-        return self.commit.outer_step
-
-
-@dataclass(frozen=True, kw_only=True)
-class Holder:
-    """A replica that serves its last states."""
-
-    slot: int
-    incarnation: int
-    host: str
-    held: tuple[HeldState, ...]
-    """In the order reported."""
-    load: int
-    """Joiners that it serves."""
-
-    @property
-    def member(self) -> Member:
-        return Member(self.slot, self.incarnation)
-
-
-@dataclass(frozen=True, kw_only=True)
-class DonorRequest:
-    """A joiner's request for donors."""
-
-    slot: Slot
-    incarnation: Count
-    host: Text
-    at_least: Count
-    """Lowest acceptable outer step."""
-    at_most: Count | None = None
-    """Highest acceptable outer step; None: any. To replace a donor mid-transfer, the joiner needs the same step."""
-    count: Annotated[Count, Field(ge=1)]
-    """Most donors that it can use at once."""
-    among: frozenset[Slot] | None = None
-    """Slots that may be chosen; None: all."""
-    avoid: frozenset[Member] = frozenset()
-    """Donors that have failed this joiner."""
-
-    @property
-    def member(self) -> Member:
-        return Member(self.slot, self.incarnation)
-
-    @property
-    def replaces(self) -> bool:
-        """Whether the new donors are added to a running transfer."""
-        return self.at_most is not None
-
-    def may_take_from(self, holder: Holder) -> bool:
-        """Whether that replica is another one, and not excluded."""
-        return (
-            holder.slot != self.slot
-            and (self.among is None or holder.slot in self.among)
-            and holder.member not in self.avoid
-        )
-
-    def accepts(self, state: HeldState) -> bool:
-        """Whether the state's outer step is acceptable."""
-        return self.at_least <= state.outer_step and (self.at_most is None or state.outer_step <= self.at_most)
-
-
-@dataclass(frozen=True, kw_only=True)
-class DonorChoice:
-    """One state and its donors."""
-
-    state: HeldState
-    donors: tuple[Holder, ...]
-    """At least one, the best first."""
-
-
-def choose_donors(request: DonorRequest, holders: Iterable[Holder]) -> DonorChoice | None:
-    """Choose donors that all hold the same state, of the newest available outer step.
-
-    If states of that step differ, the most common wins; on a tie, the smaller hash. Donors are ordered by load, then
-    same host first, then by slot after the joiner's. The last rule spreads simultaneous joiners.
-
-    Args:
-        holders: living replicas, one a slot.
-
-    Returns:
-        None if no replica holds an acceptable state.
-    """
-    eligible = [holder for holder in holders if request.may_take_from(holder)]
-    votes = Counter(state for holder in eligible for state in holder.held if request.accepts(state))
-    if not votes:
-        return None
-    state = min(votes, key=lambda state: (-state.outer_step, -votes[state], state.state_hash))
-    donors = sorted(
-        (holder for holder in eligible if state in holder.held),
-        key=lambda holder: (holder.load, holder.host != request.host, holder.slot < request.slot, holder.slot),
-    )
-    return DonorChoice(state=state, donors=tuple(donors[: request.count]))
-
-
-@dataclass(frozen=True, kw_only=True)
-class _Lease:
+class _Lease(NamedTuple):
     donors: frozenset[Member]
     granted_at: float
 
 
-class Leases:
-    """The donors currently assigned to each joiner. Times are seconds of one monotonic clock."""
+class Donors:
+    """The states that the replicas serve, and the donors of each joiner. Times are seconds of one monotonic clock."""
 
     def __init__(self) -> None:
+        self._served: dict[int, list[ServedState]] = {}
+        """By slot, in the order reported."""
         self._leases: dict[Member, _Lease] = {}
 
-    def grant(self, joiner: Member, donors: Iterable[Member], now: float) -> None:
-        """Add donors to the joiner's lease, and renew it."""
-        before = self._leases.get(joiner)
-        known = frozenset() if before is None else before.donors
-        self._leases[joiner] = _Lease(donors=known.union(donors), granted_at=now)
+    def record(self, state: ServedState) -> None:
+        """Record a replica's newest state. One that serves a state is no longer fetching one."""
+        self.release(state.member)
+        older = [
+            other._replace(load=state.load)
+            for other in self._served.get(state.member.slot, ())
+            if other.member == state.member and other.commit.outer_step != state.commit.outer_step
+        ]
+        self._served[state.member.slot] = [*older, state][-_STATES_SERVED:]
 
-    def end(self, joiner: Member) -> None:
-        """End the joiner's lease, if it has one."""
-        self._leases.pop(joiner, None)
-
-    def load(self, is_dead: Callable[[int, int], bool], now: float) -> Mapping[Member, int]:
-        """Return the number of joiners per donor. Drop expired leases and those of dead joiners.
-
-        Args:
-            is_dead: whether no process of a slot's incarnation is left.
-        """
+    def assign(
+        self, request: DonorRequest, membership: Membership, admits: Callable[[CommitId], bool], now: float
+    ) -> DonorOffer | None:
+        """Choose among the registered replicas' states that the commit log ``admits``, and lease their donors."""
+        if request.at_most is None:
+            # It does not add to a running transfer, so it is done with its earlier donors.
+            self.release(request.member)
         self._leases = {
             joiner: lease
             for joiner, lease in self._leases.items()
-            if now - lease.granted_at < LEASE_S and not is_dead(*joiner)
+            if now - lease.granted_at < LEASE_S and not membership.is_dead(*joiner)
         }
-        return Counter(donor for lease in self._leases.values() for donor in lease.donors if not is_dead(*donor))
+        leased = Counter(donor for lease in self._leases.values() for donor in lease.donors)
+        states = (
+            # A running transfer appears in both counts.
+            state._replace(load=max(state.load, leased[state.member]))
+            for slot, entry in membership.peers.items()
+            for state in self._served.get(slot, ())
+            if state.member.incarnation == entry.incarnation and admits(state.commit)
+        )
+        if (offer := choose_donors(request, states)) is not None:
+            earlier = self._leases[request.member].donors if request.member in self._leases else frozenset()
+            self._leases[request.member] = _Lease(earlier.union(offer.donors), now)
+        return offer
+
+    def release(self, joiner: Member) -> None:
+        """End the joiner's lease, if it has one."""
+        self._leases.pop(joiner, None)
+
+
+def choose_donors(request: DonorRequest, states: Iterable[ServedState]) -> DonorOffer | None:
+    """Choose donors that all serve the same state, of the newest outer step that the request accepts.
+
+    If states of that step differ, the most common wins; on a tie, the smaller hash. Donors are ordered by load, then
+    same host first, then by slot after the joiner's. The last rule spreads simultaneous joiners.
+    """
+    excluded, among = set(request.avoid), None if request.among is None else set(request.among)
+    accepted = [
+        state
+        for state in states
+        if state.member.slot != request.member.slot
+        and state.member not in excluded
+        and (among is None or state.member.slot in among)
+        and request.at_least <= state.commit.outer_step <= (INT64 if request.at_most is None else request.at_most)
+    ]
+    if not (counts := Counter((state.commit, state.state_hash) for state in accepted)):
+        return None
+    commit, state_hash = min(counts, key=lambda key: (-key[0].outer_step, -counts[key], key[1]))
+    donors = sorted(
+        (state.load, state.host != request.host, state.member.slot < request.member.slot, state.member)
+        for state in accepted
+        if (state.commit, state.state_hash) == (commit, state_hash)
+    )
+    return DonorOffer(commit.outer_step, state_hash, tuple(member for *_, member in donors[: request.most_donors]))

@@ -26,6 +26,7 @@ INT64 = 2**63
 """Ranks pass the registry's numbers on in tensors of signed 64 bit."""
 TEXT_LIMIT = 1024
 """Characters of an address, a host's name or a replica's id."""
+MAX_DONORS = 8
 
 # Without ``strict``, pydantic would take true, 1.0 and "1" for the number 1.
 Slot = Annotated[int, Field(strict=True, ge=0, lt=REPLICA_LIMIT)]
@@ -36,7 +37,6 @@ Text = Annotated[str, Field(max_length=TEXT_LIMIT, pattern=r"^( |[^\p{C}\p{Z}])*
 _SlotKey = Annotated[int, Field(ge=0, lt=REPLICA_LIMIT)]
 """Not strict, because the keys of a JSON object are strings."""
 _StepOrNone = Annotated[int, Field(strict=True, ge=-1, lt=INT64)]
-_Addresses = Annotated[tuple[Text, ...], Field(min_length=1)]
 
 
 class Member(NamedTuple):
@@ -166,7 +166,7 @@ class PeerEntry:
     """One registered replica."""
 
     incarnation: Count
-    addresses: _Addresses
+    addresses: Annotated[tuple[Text, ...], Field(min_length=1)]
     """Of its ranks, in their order, as ``http://host:port``."""
 
 
@@ -227,15 +227,46 @@ class RegistryStart:
     """Each slot's last incarnation that it has told to train. No other can have a commit."""
 
 
-class StateReport(NamedTuple):
+class ServedState(NamedTuple):
     """A replica's report of the newest state that it serves."""
 
-    slot: Slot
-    incarnation: Count
+    member: Member
     commit: CommitId
     state_hash: StateHash
+    """Over all its ranks."""
     host: Text
     load: Count
+    """Joiners that it serves now."""
+
+
+class DonorRequest(NamedTuple):
+    """A joiner's request for donors (``donor_choice``)."""
+
+    member: Member
+    host: Text
+    at_least: Count
+    """Lowest acceptable outer step."""
+    at_most: Count | None
+    """Highest acceptable outer step; None: any. To replace a donor mid-transfer, the joiner needs the same step."""
+    most_donors: Annotated[Count, Field(ge=1)]
+    among: tuple[Slot, ...] | None
+    """Slots that may be chosen; None: all."""
+    avoid: tuple[Member, ...]
+    """Donors that have failed this joiner."""
+
+
+class DonorOffer(NamedTuple):
+    """A state, and replicas that serve it."""
+
+    outer_step: Count
+    state_hash: StateHash
+    donors: Annotated[tuple[Member, ...], Field(min_length=1, max_length=MAX_DONORS)]
+    """The best first."""
+
+    @property
+    def slots(self) -> list[int]:
+        """The donors' slots."""
+        return [slot for slot, _ in self.donors]
 
 
 class Retirement(NamedTuple):
@@ -311,30 +342,6 @@ class Changes:
         readiness = {slot: report.to_json() for slot, report in self.readiness.items()}
         membership = self.membership.to_json()
         return {"membership": membership, "progress": self.progress, "readiness": readiness, "epoch": self.epoch}
-
-
-@dataclass(frozen=True, kw_only=True)
-class ListedDonor:
-    """One replica that holds the state."""
-
-    slot: Slot
-    incarnation: Count
-    addresses: _Addresses
-    """Of its ranks, in their order, as ``http://host:port``."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class DonorList:
-    """Replicas that hold the same state, best donor first; immutable."""
-
-    outer_step: _StepOrNone = -1
-    """Of the state that each of them holds; -1 if there is none."""
-    state_hash: StateHash = 0
-    """Of that state over all ranks of a replica, signed 64 bit."""
-    donors: tuple[ListedDonor, ...] = ()
-
-    def to_json(self) -> dict[str, Any]:
-        return dict(_adapter(DonorList).dump_python(self))
 
 
 def _newest(ours: Mapping[int, int], theirs: Mapping[int, int]) -> dict[int, int]:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import replace
 from http import HTTPStatus
 from typing import Any
 
@@ -17,14 +16,14 @@ from elastic_train import runtime
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.lighthouse.broken_links import BrokenLinks
 from elastic_train.lighthouse.commit_log import CommitLog
-from elastic_train.lighthouse.donor_choice import DonorRequest, HeldState, Holder, Leases, choose_donors
+from elastic_train.lighthouse.donor_choice import Donors
 from elastic_train.lighthouse.grace_window import GraceWindow
 from elastic_train.lighthouse.members import (
     Changes,
-    DonorList,
+    DonorOffer,
+    DonorRequest,
     Holding,
     LinkReport,
-    ListedDonor,
     Member,
     Membership,
     PeerEntry,
@@ -33,8 +32,8 @@ from elastic_train.lighthouse.members import (
     RegistryStart,
     ReplicaProgress,
     Retirement,
+    ServedState,
     Slots,
-    StateReport,
     Verdict,
     Vote,
     WaitReport,
@@ -48,8 +47,6 @@ from elastic_train.net.tls import Tls
 _KEPT_QUORUMS = 16
 _RANKS_PER_PAUSE, _PAUSE_S = 256, 0.002
 """For each so many ranks, the list of late replicas is kept that much longer."""
-_STATES_SERVED = 2
-"""Outer steps that a replica serves at once."""
 
 
 class IncarnationEnded(ValueError):
@@ -86,8 +83,7 @@ class Registry:
         self._missing: dict[int, set[int]] = {}
         """By the keys of the last quorums."""
         self._links = BrokenLinks()
-        self._holders: dict[int, Holder] = {}
-        self._leases = Leases()
+        self._donors = Donors()
         self._lock = runtime.Lock()
 
     @property
@@ -201,60 +197,22 @@ class Registry:
         """Record a replica's stage and plans, unless a later report has come."""
         self.state.apply(Changes(readiness={slot: readiness}))
 
-    def record_state(self, slot: int, incarnation: int, state: HeldState, *, host: str, load: int) -> None:
-        """Record that a replica serves a state, as the newest of its last two.
-
-        Args:
-            host: where it runs.
-            load: joiners that it serves now.
-
-        Raises:
-            IncarnationEnded: it has ended, or a newer one has replaced it.
-        """
+    def record_served(self, state: ServedState) -> None:
+        """As ``Donors.record``. Like the next, it raises IncarnationEnded."""
         with self._lock:
-            self._check_not_ended(slot, incarnation)
-            # A replica that serves a state is no longer fetching one.
-            self._leases.end(Member(slot, incarnation))
-            holder = self._holders.get(slot)
-            held: tuple[HeldState, ...] = ()
-            if holder is not None and holder.incarnation == incarnation:
-                held = tuple(older for older in holder.held if older.outer_step != state.outer_step)
-            self._holders[slot] = Holder(
-                slot=slot, incarnation=incarnation, host=host, held=(*held, state)[-_STATES_SERVED:], load=load
-            )
+            self._check_not_ended(*state.member)
+            self._donors.record(state)
 
-    def assign_donors(self, request: DonorRequest) -> DonorList:
-        """Choose donors for a joiner, which count as busy with it from now on.
-
-        Raises:
-            IncarnationEnded: the joiner has ended, or a newer one has replaced it.
-        """
+    def assign_donors(self, request: DonorRequest) -> DonorOffer | None:
+        """As ``Donors.assign``."""
         with self._lock:
-            self._check_not_ended(request.slot, request.incarnation)
-            if not request.replaces:
-                # The joiner is done with its earlier donors, so it no longer adds to their load.
-                self._leases.end(request.member)
-            choice = choose_donors(request, self._living())
-            if choice is None:
-                return DonorList()
-            self._leases.grant(request.member, (donor.member for donor in choice.donors), self._clock.monotonic())
-            return DonorList(
-                outer_step=choice.state.outer_step,
-                state_hash=choice.state.state_hash,
-                donors=tuple(
-                    ListedDonor(
-                        slot=donor.slot,
-                        incarnation=donor.incarnation,
-                        addresses=self.membership.peers[donor.slot].addresses,
-                    )
-                    for donor in choice.donors
-                ),
-            )
+            self._check_not_ended(*request.member)
+            return self._donors.assign(request, self.membership, self._log.admits, self._clock.monotonic())
 
-    def release_donors(self, slot: int, incarnation: int) -> None:
-        """Record that a joiner no longer needs its donors."""
+    def release_donors(self, joiner: Member) -> None:
+        """As ``Donors.release``."""
         with self._lock:
-            self._leases.end(Member(slot, incarnation))
+            self._donors.release(joiner)
 
     def _add(self, update: Membership) -> None:
         self.state.apply(Changes(membership=update))
@@ -285,20 +243,6 @@ class Registry:
     def _check_not_ended(self, slot: int, incarnation: int) -> None:
         if self.membership.is_dead(slot, incarnation):
             raise IncarnationEnded(f"incarnation {incarnation} of replica {slot} has ended")
-
-    def _living(self) -> list[Holder]:
-        """Return the registered holders with the states that a joiner may take. Their load includes the leases."""
-        leases = self._leases.load(self.membership.is_dead, self._clock.monotonic())
-        return [
-            replace(
-                holder,
-                held=tuple(state for state in holder.held if self._log.admits(state.commit)),
-                # A running transfer appears in both counts.
-                load=max(holder.load, leases.get(holder.member, 0)),
-            )
-            for slot, holder in self._holders.items()
-            if slot in self.membership.peers and self.membership.peers[slot].incarnation == holder.incarnation
-        ]
 
 
 class RegistryServer:
@@ -381,14 +325,13 @@ class RegistryServer:
                 registry.record_progress(parse(Member, body).slot, parse(ReplicaProgress, body))
             case "/readiness":
                 registry.record_readiness(parse(Member, body).slot, parse(Readiness, body))
-            case "/held":
-                report = parse(StateReport, body)
-                state = HeldState(commit=report.commit, state_hash=report.state_hash)
-                registry.record_state(report.slot, report.incarnation, state, host=report.host, load=report.load)
+            case "/served":
+                registry.record_served(parse(ServedState, body))
             case "/donors":
-                return registry.assign_donors(parse(DonorRequest, body)).to_json()
+                offer = registry.assign_donors(parse(DonorRequest, body))
+                return None if offer is None else offer._asdict()
             case "/taken":
-                registry.release_donors(*parse(Member, body))
+                registry.release_donors(parse(Member, body))
             case _:
                 raise ValueError(f"there is no {target!a:.80}")
         return None

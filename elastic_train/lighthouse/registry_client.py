@@ -10,12 +10,13 @@ import logging
 import weakref
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from elastic_train import runtime
 from elastic_train.lighthouse.members import (
     Changes,
-    DonorList,
+    DonorOffer,
+    DonorRequest,
     LinkReport,
     Member,
     Membership,
@@ -24,8 +25,8 @@ from elastic_train.lighthouse.members import (
     Readiness,
     ReplicaProgress,
     Retirement,
+    ServedState,
     Slots,
-    StateReport,
     WaitReport,
     parse,
 )
@@ -39,6 +40,8 @@ from elastic_train.net.tls import Tls
 
 logger = logging.getLogger(__name__)
 
+_Answer = TypeVar("_Answer")
+
 _POLL_TIMEOUT_S = 1.0
 """Timeout of requests that delay training."""
 _DONORS_TIMEOUT_S = 5.0
@@ -46,7 +49,7 @@ _DONORS_TIMEOUT_S = 5.0
 _REPORT_TIMEOUT_S = 10.0
 """Timeout of reports."""
 
-_RESENT_TARGETS = ("/register", "/progress", "/readiness", "/held", "/holding")
+_RESENT_TARGETS = ("/register", "/progress", "/readiness", "/served", "/holding")
 """The last of each of these reports is sent again on every new connection."""
 
 
@@ -160,56 +163,17 @@ class RegistryClient:
         """Report that a replica is permanently retired. Return False if the request failed."""
         return self._try_request("/retired", Retirement(slot)._asdict(), timeout_s=_REPORT_TIMEOUT_S)
 
-    def report_state(self, report: StateReport) -> None:
+    def report_served(self, state: ServedState) -> None:
         """Report the newest of the two states that a replica serves, without waiting."""
-        self.send("/held", report._asdict())
+        self.send("/served", state._asdict())
 
-    def request_donors(
-        self,
-        slot: int,
-        incarnation: int,
-        host: str,
-        *,
-        at_least: int,
-        count: int,
-        at_most: int | None = None,
-        among: Collection[int] | None = None,
-        avoid: Collection[Member] = (),
-    ) -> DonorList | None:
-        """Request donors. They count as busy until ``release_donors`` or the next request.
+    def request_donors(self, request: DonorRequest) -> DonorOffer | None:
+        """Return None if there are none, or the request fails. They count as busy until the next or the release."""
+        return self._fetch(DonorOffer, "/donors", request._asdict(), _DONORS_TIMEOUT_S)
 
-        Args:
-            host: where we run; donors on the same host are preferred.
-            at_least: lowest acceptable outer step.
-            count: maximum number of donors, at least 1.
-            at_most: highest acceptable outer step; None: any. A donor lost mid-transfer must be replaced by one with
-                the same step.
-            among: slots that may be named; None: all.
-            avoid: slot and incarnation of donors that have failed.
-
-        Returns:
-            The newest available outer step and its donors, best first; no donors if no peer holds such a state.
-            None: the registry does not answer, or records this incarnation as ended.
-        """
-        body = {
-            "slot": slot,
-            "incarnation": incarnation,
-            "host": host,
-            "at_least": at_least,
-            "at_most": at_most,
-            "count": count,
-            "among": None if among is None else sorted(among),
-            "avoid": sorted(avoid),
-        }
-        try:
-            return parse(DonorList, self._request("/donors", body, timeout_s=_DONORS_TIMEOUT_S))
-        except (RequestFailed, ValueError) as error:
-            logger.debug("replica %d's request for donors failed: %s", slot, error)
-            return None
-
-    def release_donors(self, slot: int, incarnation: int) -> None:
+    def release_donors(self, joiner: Member) -> None:
         """Release this joiner's donors. If the request fails, they count as busy a while longer."""
-        self._try_request("/taken", Member(slot, incarnation)._asdict(), timeout_s=_POLL_TIMEOUT_S)
+        self._try_request("/taken", joiner._asdict(), timeout_s=_POLL_TIMEOUT_S)
 
     def refresh(self, timeout_s: float = _POLL_TIMEOUT_S) -> bool:
         """Wait for the changes that are not pushed yet. Return False if the registry does not answer."""
@@ -230,8 +194,13 @@ class RegistryClient:
         return self.fetch_membership().peers
 
     def _request_slots(self, target: str, body: Mapping[str, Any]) -> tuple[int, ...] | None:
+        answer = self._fetch(Slots, target, body, _POLL_TIMEOUT_S)
+        return None if answer is None else answer.slots
+
+    def _fetch(self, kind: type[_Answer], target: str, body: Mapping[str, Any], timeout_s: float) -> _Answer | None:
         try:
-            return parse(Slots, self._request(target, body, timeout_s=_POLL_TIMEOUT_S)).slots
+            answer = self._request(target, body, timeout_s=timeout_s)
+            return None if answer is None else parse(kind, answer)
         except (RequestFailed, ValueError) as error:
             logger.debug("the request %s with %s failed: %s", target, body, error)
             return None

@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 _MEMBERSHIP_PACE_S = 0.0002
 _PROGRESS_PACE_S = 0.002
 """Least seconds between two pushes, for each link. So pushes take the same share of a core with any number of links."""
-REPORTS = ("/progress", "/readiness", "/held", "/taken", "/quorum", "/vote", "/waiting")
+REPORTS = ("/progress", "/readiness", "/served", "/taken", "/quorum", "/vote", "/waiting")
 """Frequent calls, whose answers bring no changes. So clients stay at one version, and share its encoding."""
 _SWEEP_S = 30.0
 """Interval of the check for vanished clients."""

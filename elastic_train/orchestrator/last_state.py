@@ -95,8 +95,7 @@ def spare_orphans_if_needed(
 
     def is_safe() -> bool:
         staying_members = run_attempt.holders & run_attempt.members - run_attempt.leaving
-        steps = (run_attempt.outer_steps.get(slot, run_attempt.first_outer_step) for slot in staying_members)
-        return max(steps, default=-1) >= outer_step
+        return max(map(run_attempt.outer_step_of, staying_members), default=-1) >= outer_step
 
     async def wait_until_safe() -> None:
         while not is_safe():

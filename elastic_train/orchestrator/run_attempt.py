@@ -151,15 +151,17 @@ class RunAttempt:
         """The newest outer step that a run could resume from."""
         return max(self.first_outer_step, self.saved_step)
 
+    def outer_step_of(self, slot: int) -> int:
+        return self.outer_steps.get(slot, self.first_outer_step)
+
     def is_outdated(self) -> bool:
         """Return whether replicas hold a state, but all an older one than the storage."""
-        steps = [self.outer_steps.get(slot, self.first_outer_step) for slot in self.holders]
+        steps = [self.outer_step_of(slot) for slot in self.holders]
         return bool(steps) and max(steps) < self.stored_step
 
     def is_safe(self, outer_step: int) -> bool:
         """Return whether that commit, or a later one, is on storage or with a replica that trains on."""
-        staying = (self.outer_steps.get(slot, self.first_outer_step) for slot in self.holders - self.leaving)
-        return max([self.stored_step, *staying]) >= outer_step
+        return max([self.stored_step, *map(self.outer_step_of, self.holders - self.leaving)]) >= outer_step
 
     def orphans_wrote(self, outer_step: int, *, full: bool) -> bool:
         """Return whether that commit or a later one is on storage: the ``full`` state, or at least the parameters."""

@@ -93,7 +93,7 @@ class ReplicaSlot:
     @property
     def outer_step(self) -> int:
         """The outer step of the replica's state, according to the merged events."""
-        return self._run_attempt.outer_steps.get(self.slot, self._run_attempt.first_outer_step)
+        return self._run_attempt.outer_step_of(self.slot)
 
     @property
     def last_failure(self) -> Failure | None:

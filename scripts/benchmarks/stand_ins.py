@@ -35,6 +35,7 @@ from elastic_train.lighthouse.liveness import is_responding
 from elastic_train.lighthouse.members import (
     CommitId,
     CommitOutcome,
+    DonorRequest,
     Epoch,
     Holding,
     Member,
@@ -42,7 +43,7 @@ from elastic_train.lighthouse.members import (
     RegistryStart,
     ReplicaIds,
     ReplicaProgress,
-    StateReport,
+    ServedState,
     Vote,
     WaitReport,
 )
@@ -169,8 +170,8 @@ class _StandIn:
 
     def heal(self, commit: CommitId) -> None:
         """Take that commit as a joiner does."""
-        wanted = {"host": "", "at_least": 0, "at_most": None, "count": 2, "among": None, "avoid": []}
-        _await([self.register(), self.call("/donors", **wanted)])
+        request = DonorRequest(self.member, "", at_least=0, at_most=None, most_donors=2, among=None, avoid=())
+        _await([self.register(), self.call("/donors", **request._asdict())])
         self._take(commit, "/confirm", lambda: Holding(self.member, self._epoch, commit))
         _await([self.call("/taken")])
 
@@ -198,6 +199,7 @@ class _StandIn:
         )
         members, name = len(quorum.participants), f"{quorum.quorum_id} {quorum.created.seconds} {quorum.created.nanos}"
         commit = CommitId(parent.outer_step + 1, int(hashlib.blake2b(name.encode(), digest_size=7).hexdigest(), 16))
+        self.waits_since = time.monotonic()
         self.call("/quorum", **Proposal(commit.quorum, ())._asdict()).result(_WAIT.total_seconds())
         self._take(commit, "/vote", lambda: Vote(self.member, self._epoch, commit, parent, members, 1, gives_up=False))
         self._is_waiting, self._kept_group = False, commit.quorum
@@ -221,7 +223,7 @@ class _StandIn:
 
     def _publish(self) -> Future[Any]:
         assert self.commit is not None
-        self.call("/held", **StateReport(*self.member, self.commit, 1, self._addresses[0], 0)._asdict())
+        self.call("/served", **ServedState(self.member, self.commit, 1, self._addresses[0], 0)._asdict())
         return self._report_progress(**self.commit._asdict())
 
     def _report_progress(self, **fields: Any) -> Future[Any]:

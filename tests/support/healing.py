@@ -9,7 +9,6 @@ from typing import Any
 import torch
 from torch import nn
 
-from elastic_train.diloco.common.peers import DonorOffer
 from elastic_train.diloco.common.settings import TransferSettings
 from elastic_train.diloco.engine import StateSource, Sync
 from elastic_train.diloco.interval import Interval, Trained
@@ -20,7 +19,7 @@ from elastic_train.diloco.updates.contribution import Contribution
 from elastic_train.diloco.updates.healing import CannotCatchUp, Healer
 from elastic_train.diloco.updates.outer_state import flatten
 from elastic_train.diloco.updates.snapshot_publisher import INNER, OUTER, SnapshotPublisher
-from elastic_train.lighthouse.members import CommitId, Member
+from elastic_train.lighthouse.members import CommitId, DonorOffer, Member
 from elastic_train.peer_ckpt.client import Destination, Donor, Fetched
 from elastic_train.peer_ckpt.layout import Layout
 from elastic_train.peer_ckpt.shared_memory import SharedMemory

@@ -14,6 +14,8 @@ from elastic_train.exchange.communicator import Collective, ExchangeError, Opera
 from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.peer_ckpt.shared_memory import HUGE_PAGE, private_huge_pages
 
+_POLL_S = 0.05
+
 
 class PeerGroup:
     """The connection of one rank to the same rank of the other replicas.
@@ -92,6 +94,14 @@ class PeerGroup:
         """Return the bytes sent since the last call, assuming the algorithms that send the fewest."""
         sent, self._bytes = self._bytes, 0
         return sent
+
+    def await_work(self, is_done: Callable[[float], bool], on_alive: Callable[[], None]) -> None:
+        """Wait for another thread's operations, and call ``on_alive`` as they go on. ``is_done`` gets a timeout."""
+        seen = -1
+        while not is_done(_POLL_S):
+            if self.operations != seen:
+                seen = self.operations
+                on_alive()
 
     def abort(self) -> None:
         """Abort the group, so that no peer waits for this rank. Every later operation fails."""

@@ -9,7 +9,7 @@ from elastic_train import runtime
 from elastic_train.diloco.common.settings import EngineSettings
 from elastic_train.diloco.engine import SyncListener
 from elastic_train.diloco.replica_group import ReplicaGroup
-from elastic_train.lighthouse.members import CommitId, ReplicaProgress, StateReport
+from elastic_train.lighthouse.members import CommitId, ReplicaProgress, ServedState
 from elastic_train.lighthouse.registry_client import RegistryClient, RegistryUnreachable
 from elastic_train.peer_ckpt.channel import Channels
 from elastic_train.peer_ckpt.server import PeerServer
@@ -109,8 +109,8 @@ class PeerEndpoint:
         """Notify the registry that all ranks serve this state, or are about to. Runs in a background thread."""
         if self._replica_group.rank == 0:
             commit, host = CommitId(*header["commit"]), self._settings.host
-            self._registry.report_state(
-                StateReport(*self._settings.member, commit, header["state_hash"], host, self.server.load)
+            self._registry.report_served(
+                ServedState(self._settings.member, commit, header["state_hash"], host, self.server.load)
             )
 
     def close(self) -> None:

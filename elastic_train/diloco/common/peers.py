@@ -6,55 +6,21 @@ The registry names the donors, and pushes each replica's progress. That may be s
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from elastic_train import runtime
 from elastic_train.diloco.common.quorum import name_replicas
 from elastic_train.diloco.common.settings import TransferSettings
-from elastic_train.lighthouse.members import Member, ReplicaProgress
+from elastic_train.lighthouse.members import DonorOffer, DonorRequest, Member, ReplicaProgress
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.peer_ckpt.client import Destination, Donor, Fetched, PeerClient, TransferFailed
 
-MAX_DONORS = 8
 _MAX_QUERIED = 4
 """Peers that are asked for the time of their sync, however many there are."""
 
 Progress = Callable[[int, int, Mapping[int, int]], None]
 """Called with the bytes that this rank has received, the total to receive, and the bytes from each slot."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class DonorOffer:
-    """A state and its donors."""
-
-    outer_step: int
-    state_hash: int
-    """Over all ranks of a replica, signed 64 bit."""
-    donors: tuple[Member, ...]
-    """The best first, at most ``MAX_DONORS``."""
-
-    @property
-    def slots(self) -> list[int]:
-        """The donors' slots."""
-        return [slot for slot, _ in self.donors]
-
-    def to_ints(self) -> list[int]:
-        """Encode the offer, padded to the length of ``NO_OFFER``."""
-        ints = [self.outer_step, self.state_hash, len(self.donors)]
-        ints += [number for donor in self.donors for number in donor]
-        return ints + [0] * (len(NO_OFFER) - len(ints))
-
-    @classmethod
-    def from_ints(cls, ints: Sequence[int]) -> DonorOffer | None:
-        """Invert ``to_ints``. Return None for ``NO_OFFER``."""
-        outer_step, state_hash, count, *members = ints
-        donors = tuple(map(Member._make, zip(members[: 2 * count : 2], members[1 : 2 * count : 2], strict=True)))
-        return cls(outer_step=outer_step, state_hash=state_hash, donors=donors) if donors else None
-
-
-NO_OFFER = [0] * (3 + 2 * MAX_DONORS)
 
 
 class TimeToSync(NamedTuple):
@@ -84,7 +50,8 @@ class Peers:
         """
         self.slot = slot
         self._rank = rank
-        self._incarnation = incarnation
+        self._member = Member(slot, incarnation)
+        self._name = f"{slot}.{incarnation}"
         self._host = host
         self._registry = registry
         self._client = client
@@ -206,7 +173,7 @@ class Peers:
             want=offer.outer_step,
             timeout_s=self._transfers.timeout_s,
             shared=shared,
-            joiner=f"{self.slot}.{self._incarnation}",
+            joiner=self._name,
             streams=self._transfers.streams,
             idle_s=self._transfers.idle_s,
             replace=others,
@@ -217,12 +184,12 @@ class Peers:
 
     def notify_loaded(self, primary: Donor, outer_step: int) -> None:
         """Notify the primary donor that its state of that outer step is loaded."""
-        self._client.taken(primary, outer_step, f"{self.slot}.{self._incarnation}")
+        self._client.taken(primary, outer_step, self._name)
 
     def release_donors(self) -> None:
         """Release the donors that the registry chose."""
         if self._rank == 0:
-            self._registry.release_donors(self.slot, self._incarnation)
+            self._registry.release_donors(self._member)
 
     def _locate(self, members: Sequence[Member]) -> list[Donor]:
         """Return the address of the same rank in each member that is still registered."""
@@ -238,24 +205,9 @@ class Peers:
     def _request_donors(
         self, at_least: int, at_most: int | None, among: Collection[int] | None, avoid: Collection[Member], count: int
     ) -> DonorOffer | None:
-        """Return the donors that the registry chooses."""
-        answer = self._registry.request_donors(
-            self.slot,
-            self._incarnation,
-            self._host,
-            at_least=at_least,
-            at_most=at_most,
-            count=count,
-            among=among,
-            avoid=avoid,
-        )
-        if answer is None or not answer.donors:
-            return None
-        return DonorOffer(
-            outer_step=answer.outer_step,
-            state_hash=answer.state_hash,
-            donors=tuple(Member(donor.slot, donor.incarnation) for donor in answer.donors[:count]),
-        )
+        slots = None if among is None else tuple(among)
+        request = DonorRequest(self._member, self._host, at_least, at_most, count, slots, tuple(sorted(avoid)))
+        return self._registry.request_donors(request)
 
 
 def by_slot(donor_bytes: Mapping[Donor, int]) -> dict[int, int]:

@@ -218,7 +218,7 @@ class QuorumRequest:
             answer = self._ask(request, number, outer_step, kept_group) if self._rank == 0 else self._receive(number)
             if request.done():
                 return
-            members = tuple(filter(None, map(self._ids.member, answer.replica_ids)))
+            members = self._members_of(answer)
             if len(members) < len(answer.replica_ids):
                 raise StrangerInQuorum(*(name for name in answer.replica_ids if self._ids.member(name) is None))
             rank = members.index(self._settings.member)
@@ -244,8 +244,7 @@ class QuorumRequest:
         answer = None
         while not request.done():
             answer = answer or self._ask_lighthouse(outer_step, kept_group)
-            members = [] if answer is None else list(filter(None, map(self._ids.member, answer.replica_ids)))
-            is_accepted = answer is not None and self._accepts(answer.key, members)
+            is_accepted = answer is not None and self._accepts(answer.key, self._members_of(answer))
             if answer is not None and is_accepted:
                 if self._ranks > 1:
                     self._store.set(f"quorum/{number}", json.dumps(answer))
@@ -278,6 +277,9 @@ class QuorumRequest:
             stores=[member.store_address for member in members],
             kept_groups=[(member.data or {}).get("group") for member in members],
         )
+
+    def _members_of(self, answer: _Answer) -> tuple[Member, ...]:
+        return tuple(filter(None, map(self._ids.member, answer.replica_ids)))
 
     def _receive(self, number: int) -> _Answer:
         if self._receiver is None:

@@ -20,7 +20,6 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from typing import Any, NamedTuple
 
 import torch
@@ -29,13 +28,13 @@ from elastic_train import runtime
 from elastic_train.config.derived import FIRST_PIECE_SHARE, PIECE_GROWTH
 from elastic_train.diloco.common.connections import Connections
 from elastic_train.diloco.common.peer_endpoint import NO_STATE
-from elastic_train.diloco.common.peers import DonorOffer, Peers, Progress, by_slot
+from elastic_train.diloco.common.peers import Peers, Progress, by_slot
 from elastic_train.diloco.frozen import FROZEN, FROZEN_HASH
 from elastic_train.diloco.gradients.hooks import StepHooks
 from elastic_train.diloco.gradients.model_state import PARTS, ModelState, Piece
 from elastic_train.diloco.gradients.step import AveragedStep
 from elastic_train.futures import in_daemon_thread
-from elastic_train.lighthouse.members import CommitId, Member
+from elastic_train.lighthouse.members import CommitId, DonorOffer, Member
 from elastic_train.peer_ckpt.client import Donor, Fetched, TransferFailed
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.tensors.hashes import hash_tensors
@@ -156,7 +155,7 @@ class PiecewiseHeal:
         piece = Piece(self._loaded, self._next_start(self._loaded + self._size))
         if piece == _FROZEN_PIECE:
             assert self._last is not None
-            offer = replace(offer, outer_step=0, state_hash=self._last[1][FROZEN_HASH])
+            offer = DonorOffer(0, self._last[1][FROZEN_HASH], offer.donors)
         self.deadline = min(self.deadline, runtime.monotonic() + self._transfers.timeout_s)
         earlier_bytes = Counter(self._donor_bytes)
 

@@ -31,8 +31,6 @@ from elastic_train.tensors.hashes import combine
 
 logger = logging.getLogger(__name__)
 
-_POLL_S = 0.05
-
 
 class Objection(RuntimeError):
     """The members got a sum that they must not apply before a quorum has compared their states."""
@@ -203,11 +201,7 @@ class StepRunner:
         return self._shape.tokens / labels if labels else 1.0
 
     def _wait_for_sum(self, attempt: AttemptResult) -> float:
-        peer_group, seen = self._connections.peer_group, -1
-        while not self.mean.wait(_POLL_S):
-            if peer_group.operations != seen:
-                seen = peer_group.operations
-                self._hooks.on_alive()
+        self._connections.peer_group.await_work(self.mean.wait, self._hooks.on_alive)
         try:
             return self.mean.result()
         except Exception as error:

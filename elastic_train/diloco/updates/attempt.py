@@ -123,47 +123,30 @@ class BackgroundAttempt:
         self._request = request
         self._peer_group = peer_group
         self._compute_candidate = compute_candidate
-        self._cancelled = runtime.Event()
-        self._result: AttemptResult | None = None
-        self._error: BaseException | None = None
-        self._lock = runtime.Lock()
-        self.began = False
-        """Whether the quorum has arrived and the attempt has started."""
+        self._result = runtime.Future[AttemptResult]()
+        """It runs from the quorum's arrival on."""
         self._thread = runtime.Thread(target=self._run, name="outer_sync", daemon=True)
         self._thread.start()
 
     def cancel(self) -> bool:
         """Stop waiting for the quorum, whose request stays pending. Return False if it is too late: call ``wait``."""
-        with self._lock:
-            if self.began:
-                return False
-            self._cancelled.set()
-        self._thread.join()
-        return True
+        if is_cancelled := self._result.cancel():
+            self._thread.join()
+        return is_cancelled
 
     def wait(self, on_alive: Callable[[], None]) -> AttemptResult:
         """Wait for the running attempt to end. Call ``on_alive`` whenever it makes progress."""
-        seen = -1
-        while self._thread.is_alive():
-            self._thread.join(self._POLL_S)
-            if self._peer_group.operations != seen:
-                seen = self._peer_group.operations
-                on_alive()
-        if self._error is not None:
-            raise self._error
-        assert self._result is not None
-        return self._result
+        self._peer_group.await_work(lambda timeout_s: bool(runtime.wait([self._result], timeout_s).done), on_alive)
+        return self._result.result()
 
     def _run(self) -> None:
+        while not (self._request.wait(self._POLL_S) or self._result.cancelled()):
+            pass
+        if not self._result.set_running_or_notify_cancel():
+            return
         try:
-            while not self._request.wait(self._POLL_S):
-                if self._cancelled.is_set():
-                    return
-            with self._lock:
-                if self._cancelled.is_set():
-                    return
-                self.began = True
             with side_stream(self._device):
-                self._result = self._compute_candidate()
+                attempt = self._compute_candidate()
+            self._result.set_result(attempt)
         except BaseException as error:
-            self._error = error
+            self._result.set_exception(error)

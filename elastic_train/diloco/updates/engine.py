@@ -28,7 +28,6 @@ from elastic_train.diloco.common.attempt import AttemptResult
 from elastic_train.diloco.common.commit import CommitResult
 from elastic_train.diloco.common.connections import Connections
 from elastic_train.diloco.common.heals import report_own_heal
-from elastic_train.diloco.common.peers import DonorOffer
 from elastic_train.diloco.common.pipeline import working_device
 from elastic_train.diloco.common.recent_syncs import RecentSyncs
 from elastic_train.diloco.common.reduce import ErrorFeedback, Reducer
@@ -48,7 +47,7 @@ from elastic_train.diloco.updates.interval_length import EmptyInterval, Interval
 from elastic_train.diloco.updates.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.updates.outer_state import FlatFragment
 from elastic_train.diloco.updates.snapshot_publisher import SnapshotPublisher
-from elastic_train.lighthouse.members import CommitId, CommitOutcome, JoinStage, Member
+from elastic_train.lighthouse.members import CommitId, CommitOutcome, DonorOffer, JoinStage, Member
 from elastic_train.peer_ckpt.snapshot import Loan
 from elastic_train.tensors.hashes import hash_text
 

@@ -17,7 +17,7 @@ from enum import Enum
 
 from elastic_train import runtime
 from elastic_train.diloco.common.connections import Connections
-from elastic_train.diloco.common.peers import DonorOffer, by_slot
+from elastic_train.diloco.common.peers import by_slot
 from elastic_train.diloco.engine import NoPeerState, StateSource, Sync, SyncKind, TrainerHooks
 from elastic_train.diloco.frozen import FROZEN, FROZEN_HASH, frozen_hash_of
 from elastic_train.diloco.interval import Interval
@@ -26,7 +26,7 @@ from elastic_train.diloco.updates.contribution import Contribution
 from elastic_train.diloco.updates.snapshot_publisher import INNER, OUTER, SnapshotPublisher, full_hash
 from elastic_train.diloco.updates.state_fetcher import StateFetcher
 from elastic_train.diloco.updates.state_in_memory import StateInMemory, StatePart, have_moments, have_outer
-from elastic_train.lighthouse.members import CommitId
+from elastic_train.lighthouse.members import CommitId, DonorOffer
 from elastic_train.peer_ckpt.client import Fetched
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.tensors.hashes import combine
@@ -168,9 +168,7 @@ class Healer:
         outer, frozen = parts[-1].snapshot, None
         if not self._committed_state.frozen.match(outer.header, self._replica_group):
             # They arrive in memory of their own, so that a failure from here on leaves this replica's state whole.
-            wanted = replace(
-                offer, outer_step=0, state_hash=combine(self._replica_group.gather_int(outer.header[FROZEN_HASH]))
-            )
+            wanted = DonorOffer(0, combine(self._replica_group.gather_int(outer.header[FROZEN_HASH])), offer.donors)
             if (frozen := self._fetcher.fetch(wanted, [FROZEN], None, rank_hash=frozen_hash_of)) is None:
                 return None
         self._state_in_memory = None

@@ -14,12 +14,13 @@ from typing import Protocol
 import torch
 
 from elastic_train import runtime
-from elastic_train.diloco.common.peers import DonorOffer, Peers
+from elastic_train.diloco.common.peers import Peers
 from elastic_train.diloco.engine import SyncListener
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.updates.snapshot_publisher import INNER, OUTER
 from elastic_train.diloco.updates.state_fetcher import StateFetcher
 from elastic_train.diloco.updates.state_in_memory import StateInMemory, StatePart, have_moments, have_outer
+from elastic_train.lighthouse.members import DonorOffer
 from elastic_train.peer_ckpt.layout import TensorSpec
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 

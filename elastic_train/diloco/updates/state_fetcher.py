@@ -8,16 +8,17 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from itertools import chain
 
 from elastic_train import runtime
-from elastic_train.diloco.common.peers import NO_OFFER, DonorOffer, Peers
+from elastic_train.diloco.common.peers import Peers
 from elastic_train.diloco.engine import SyncListener
 from elastic_train.diloco.frozen import FROZEN
 from elastic_train.diloco.int_record import IntRecord
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.updates.snapshot_publisher import INNER, OUTER
 from elastic_train.futures import in_daemon_thread
-from elastic_train.lighthouse.members import Member
+from elastic_train.lighthouse.members import MAX_DONORS, DonorOffer, Member
 from elastic_train.peer_ckpt.client import Destination, Fetched, TransferFailed, Unwanted
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.tensors.hashes import combine
@@ -25,6 +26,8 @@ from elastic_train.tensors.hashes import combine
 logger = logging.getLogger(__name__)
 
 _POLL_S = 0.2
+_NO_DONOR = -1
+"""Fills an offer up, as a broadcast has a fixed length."""
 
 
 @dataclass(frozen=True)
@@ -77,15 +80,17 @@ class StateFetcher:
         Failed donors are retried only after all others.
         """
         self._on_wait()
-        ints = NO_OFFER
+        ints: list[int] = []
         if self._replica_group.rank == 0:
-            offer = self._peers.find_donors(at_least, among, self._failed)
-            if offer is not None:
-                ints = offer.to_ints()
+            if (offer := self._peers.find_donors(at_least, among, self._failed)) is not None:
+                ints = [offer.outer_step, offer.state_hash, *chain(*offer.donors)]
             else:
                 self._failed.clear()
                 self._hurry.wait(_POLL_S)
-        return DonorOffer.from_ints(self._replica_group.broadcast(ints).wait())
+        ints += [_NO_DONOR] * (2 + 2 * MAX_DONORS - len(ints))
+        outer_step, state_hash, *ints = self._replica_group.broadcast(ints).wait()
+        donors = tuple(Member(*ints[at : at + 2]) for at in range(0, len(ints), 2) if ints[at] != _NO_DONOR)
+        return DonorOffer(outer_step, state_hash, donors) if donors else None
 
     def fetch(
         self,

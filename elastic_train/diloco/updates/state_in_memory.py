@@ -15,10 +15,11 @@ from typing import Any
 
 import torch
 
-from elastic_train.diloco.common.peers import DonorOffer, by_slot
+from elastic_train.diloco.common.peers import by_slot
 from elastic_train.diloco.int_record import IntRecord
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.updates.snapshot_publisher import INNER, OUTER
+from elastic_train.lighthouse.members import DonorOffer
 from elastic_train.peer_ckpt.client import Donor, Fetched
 from elastic_train.peer_ckpt.snapshot import Snapshot
 

@@ -1,154 +1,107 @@
 from collections import Counter
-from dataclasses import replace
 from random import Random
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_train.lighthouse.donor_choice import LEASE_S, DonorRequest, HeldState, Holder, Leases, choose_donors
-from elastic_train.lighthouse.members import CommitId, Holding, Member, PeerEntry
+from elastic_train.lighthouse.donor_choice import LEASE_S, choose_donors
+from elastic_train.lighthouse.members import CommitId, DonorOffer, DonorRequest, Holding, Member, PeerEntry, ServedState
 from elastic_train.lighthouse.registry import IncarnationEnded, Registry
 from tests.support.clocks import ManualClock
 
 HOSTS = st.sampled_from(["a", "b"])
-STATES = st.builds(HeldState, commit=st.builds(CommitId, st.integers(0, 3), st.just(0)), state_hash=st.integers(-1, 1))
+MEMBERS = st.builds(Member, st.integers(0, 5), st.integers(0, 1))
 REQUESTS = st.builds(
     DonorRequest,
-    slot=st.integers(0, 5),
-    incarnation=st.just(0),
+    member=MEMBERS,
     host=HOSTS,
     at_least=st.integers(0, 4),
     at_most=st.none() | st.integers(0, 4),
-    count=st.integers(1, 3),
-    among=st.none() | st.frozensets(st.integers(0, 5)),
-    avoid=st.frozensets(st.tuples(st.integers(0, 5), st.integers(0, 1)), max_size=3),
+    most_donors=st.integers(1, 3),
+    among=st.none() | st.lists(st.integers(0, 5)).map(tuple),
+    avoid=st.lists(MEMBERS, max_size=3).map(tuple),
 )
-
-
-def holder(slot: int, *held: HeldState, incarnation: int = 0, host: str = "a", load: int = 0) -> Holder:
-    return Holder(slot=slot, incarnation=incarnation, host=host, held=held, load=load)
-
-
-def state(outer_step: int, state_hash: int = 7) -> HeldState:
-    return HeldState(commit=CommitId(outer_step), state_hash=state_hash)
-
-
-def donor_request(
-    slot: int = 9, *, host: str = "z", at_least: int = 0, count: int = 8, incarnation: int = 0
-) -> DonorRequest:
-    return DonorRequest(slot=slot, incarnation=incarnation, host=host, at_least=at_least, count=count)
-
-
-HOLDERS = st.lists(
+STATES = st.lists(
     st.builds(
-        Holder,
-        slot=st.integers(0, 5),
-        incarnation=st.integers(0, 1),
+        ServedState,
+        member=MEMBERS,
+        commit=st.builds(CommitId, st.integers(0, 3), st.just(0)),
+        state_hash=st.integers(-1, 1),
         host=HOSTS,
-        held=st.lists(STATES, max_size=2, unique_by=lambda held: held.outer_step).map(tuple),
         load=st.integers(0, 2),
     ),
-    unique_by=lambda held: held.slot,
+    unique_by=lambda served: (served.member.slot, served.commit),
 )
 
 
-def chosen(request: DonorRequest, *holders: Holder) -> list[int]:
-    choice = choose_donors(request, holders)
-    return [] if choice is None else [donor.slot for donor in choice.donors]
+def state(slot: int, outer_step: int = 1, state_hash: int = 7, *, incarnation=0, host="a", load=0) -> ServedState:
+    return ServedState(Member(slot, incarnation), CommitId(outer_step), state_hash, host, load)
+
+
+def donor_request(slot: int = 9, *, incarnation: int = 0, **fields) -> DonorRequest:
+    return DonorRequest(Member(slot, incarnation), "z", 0, None, 8, None, ())._replace(**fields)
+
+
+def chosen(request: DonorRequest, *states: ServedState) -> list[int]:
+    offer = choose_donors(request, states)
+    return [] if offer is None else offer.slots
+
+
+SPREAD_OUT = state(0, 3), state(0, 4), state(1, 4), state(1, 5), state(2, 5)
 
 
 def test_donors_of_the_newest_outer_step_are_chosen() -> None:
-    holders = holder(0, state(3), state(4)), holder(1, state(4), state(5)), holder(2, state(5))
-    assert chosen(donor_request(), *holders) == [1, 2]
-    assert chosen(donor_request(at_least=6), *holders) == []
+    assert chosen(donor_request(), *SPREAD_OUT) == [1, 2]
+    assert chosen(donor_request(at_least=6), *SPREAD_OUT) == []
 
 
 def test_a_joiner_that_lost_a_donor_gets_another_with_the_same_outer_step() -> None:
-    holders = holder(0, state(3), state(4)), holder(1, state(4), state(5)), holder(2, state(5))
-    assert chosen(replace(donor_request(at_least=4), at_most=4), *holders) == [0, 1]
-    assert chosen(replace(donor_request(at_least=4), at_most=4, avoid=frozenset({(0, 0)})), *holders) == [1]
+    assert chosen(donor_request(at_least=4, at_most=4), *SPREAD_OUT) == [0, 1]
+    assert chosen(donor_request(at_least=4, at_most=4, avoid=[(0, 0)]), *SPREAD_OUT) == [1]
 
 
 def test_the_most_common_state_is_chosen() -> None:
-    assert chosen(donor_request(), holder(0, state(3, 1)), holder(1, state(3, 2)), holder(2, state(3, 2))) == [1, 2]
-    assert chosen(donor_request(), holder(0, state(3, 1)), holder(1, state(3, -2))) == [1]
+    assert chosen(donor_request(), state(0, 3, 1), state(1, 3, 2), state(2, 3, 2)) == [1, 2]
+    assert chosen(donor_request(), state(0, 3, 1), state(1, 3, -2)) == [1]
 
 
 def test_neither_the_joiner_nor_a_failed_donor_nor_another_slot_is_chosen() -> None:
-    holders = [holder(slot, state(1)) for slot in range(4)]
-    assert chosen(donor_request(2), *holders) == [3, 0, 1]
-    assert chosen(replace(donor_request(2), avoid=frozenset({(3, 0), (0, 1)})), *holders) == [0, 1]
-    assert chosen(replace(donor_request(2), among=frozenset({1, 2})), *holders) == [1]
+    states = [state(slot) for slot in range(4)]
+    assert chosen(donor_request(2), *states) == [3, 0, 1]
+    assert chosen(donor_request(2, avoid=[(3, 0), (0, 1)]), *states) == [0, 1]
+    assert chosen(donor_request(2, among=[1, 2]), *states) == [1]
 
 
 def test_load_comes_before_the_host_and_the_host_before_the_slot() -> None:
-    assert chosen(
-        donor_request(2, host="b"),
-        holder(0, state(1), host="b", load=1),
-        holder(1, state(1), host="b"),
-        holder(3, state(1)),
-        holder(4, state(1), host="b"),
-    ) == [4, 1, 3, 0]
+    states = state(0, host="b", load=1), state(1, host="b"), state(3), state(4, host="b")
+    assert chosen(donor_request(2, host="b"), *states) == [4, 1, 3, 0]
 
 
-def test_count_limits_the_chosen_donors() -> None:
-    assert chosen(donor_request(count=2), *(holder(slot, state(1)) for slot in range(4))) == [0, 1]
+def test_a_joiner_gets_no_more_donors_than_it_can_use() -> None:
+    assert chosen(donor_request(most_donors=2), *(state(slot) for slot in range(4))) == [0, 1]
 
 
-@given(REQUESTS, HOLDERS, st.randoms(use_true_random=False))
-def test_a_choice_meets_the_request_in_any_order_of_holders(
-    request: DonorRequest, holders: list[Holder], random: Random
+@given(REQUESTS, STATES, st.randoms(use_true_random=False))
+def test_a_choice_meets_the_request_in_any_order_of_states(
+    request: DonorRequest, states: list[ServedState], random: Random
 ) -> None:
-    choice = choose_donors(request, holders)
-    random.shuffle(holders)
-    assert choose_donors(request, holders) == choice
-    eligible = [held for held in holders if request.may_take_from(held)]
-    steps = [held.outer_step for candidate in eligible for held in candidate.held if request.accepts(held)]
-    if choice is None:
-        assert steps == []
+    offer = choose_donors(request, states)
+    random.shuffle(states)
+    assert choose_donors(request, states) == offer
+    slots = set(range(6) if request.among is None else request.among) - {request.member.slot}
+    steps = range(request.at_least, 9 if request.at_most is None else request.at_most + 1)
+    eligible = [
+        served
+        for served in states
+        if served.member.slot in slots and served.member not in request.avoid and served.commit.outer_step in steps
+    ]
+    if offer is None:
+        assert eligible == []
         return
-    assert choice.state.outer_step == max(steps)
-    assert 1 <= len(choice.donors) <= request.count
-    assert all(donor in eligible and choice.state in donor.held for donor in choice.donors)
-    left_out = [held for held in eligible if choice.state in held.held and held not in choice.donors]
-    assert max(donor.load for donor in choice.donors) <= min((held.load for held in left_out), default=99)
-    assert left_out == [] or len(choice.donors) == request.count
-
-
-def test_a_lease_lasts_until_its_joiner_is_done_or_asks_again() -> None:
-    leases = Leases()
-    leases.grant((5, 0), [(0, 0), (1, 0)], now=0.0)
-    leases.grant((6, 0), [(1, 0)], now=0.0)
-    assert leases.load(none_is_dead, now=1.0) == {(0, 0): 1, (1, 0): 2}
-    # One that helps those that it has already.
-    leases.grant((5, 0), [(2, 0)], now=1.0)
-    assert leases.load(none_is_dead, now=1.0) == {(0, 0): 1, (1, 0): 2, (2, 0): 1}
-    leases.end((5, 0))
-    assert leases.load(none_is_dead, now=1.0) == {(1, 0): 1}
-    leases.end((6, 0))
-    leases.end((6, 0))
-    assert leases.load(none_is_dead, now=1.0) == {}
-
-
-def test_a_lease_ends_with_either_side() -> None:
-    leases = Leases()
-    leases.grant((5, 0), [(0, 0), (1, 0)], now=0.0)
-    leases.grant((6, 0), [(1, 0)], now=0.0)
-    assert leases.load(lambda slot, incarnation: slot == 0, now=0.0) == {(1, 0): 2}
-    assert leases.load(lambda slot, incarnation: slot == 5, now=0.0) == {(1, 0): 1}
-
-
-def test_an_unreleased_lease_expires() -> None:
-    leases = Leases()
-    leases.grant((5, 0), [(0, 0)], now=0.0)
-    leases.grant((6, 0), [(0, 0)], now=1.0)
-    assert leases.load(none_is_dead, now=LEASE_S) == {(0, 0): 1}
-    assert leases.load(none_is_dead, now=2 * LEASE_S) == {}
-
-
-def none_is_dead(slot: int, incarnation: int) -> bool:
-    return False
+    assert offer.outer_step == max(served.commit.outer_step for served in eligible)
+    loads = {s.member: s.load for s in eligible if (s.commit.outer_step, s.state_hash) == offer[:2]}
+    assert [loads[donor] for donor in offer.donors] == sorted(loads.values())[: request.most_donors]
 
 
 def entry(incarnation: int = 0) -> PeerEntry:
@@ -159,92 +112,106 @@ def registry_of(slots: int, clock: ManualClock | None = None) -> Registry:
     registry = Registry(clock)
     for slot in range(slots):
         registry.register(slot, entry())
-        registry.record_state(slot, 0, state(1), host="a", load=0)
+        registry.record_served(state(slot))
     return registry
 
 
 def members(registry: Registry, request: DonorRequest) -> list[Member]:
-    return [(donor.slot, donor.incarnation) for donor in registry.assign_donors(request).donors]
+    offer = registry.assign_donors(request)
+    return [] if offer is None else list(offer.donors)
+
+
+def donor_of(registry: Registry, joiner: int, **fields) -> int:
+    return members(registry, donor_request(joiner, most_donors=1, **fields))[0].slot
 
 
 @given(donors=st.integers(1, 6), joiners=st.integers(1, 12), count=st.integers(1, 3))
 def test_several_joiners_are_spread(donors: int, joiners: int, count: int) -> None:
     registry, load = registry_of(donors), Counter[int]()
     for joiner in range(donors, donors + joiners):
-        load.update(slot for slot, _ in members(registry, donor_request(joiner, count=count)))
+        load.update(slot for slot, _ in members(registry, donor_request(joiner, most_donors=count)))
         loads = [load[slot] for slot in range(donors)]
         assert max(loads) - min(loads) <= 1
 
 
-def test_a_donors_reported_load_counts_in_the_choice() -> None:
+def test_a_donors_last_reported_load_counts_for_both_its_states() -> None:
     registry = registry_of(2)
-    registry.record_state(0, 0, state(1), host="a", load=2)
-    choices = [members(registry, donor_request(joiner, count=1)) for joiner in range(5, 8)]
-    assert choices == [[(1, 0)], [(1, 0)], [(0, 0)]]
+    registry.record_served(state(0, 2, load=2))
+    assert [donor_of(registry, joiner, at_most=1) for joiner in range(5, 8)] == [1, 1, 0]
 
 
-def test_a_finished_joiner_no_longer_counts_as_load() -> None:
+def test_a_joiner_that_replaces_a_donor_keeps_the_lease_of_its_others() -> None:
+    registry = registry_of(3)
+    assert [donor_of(registry, 5), donor_of(registry, 5, at_most=1), donor_of(registry, 6)] == [0, 1, 2]
+
+
+def test_a_joiners_own_lease_does_not_drive_it_elsewhere() -> None:
+    registry = registry_of(2)
+    assert [donor_of(registry, 5), donor_of(registry, 5)] == [0, 0]
+
+
+@pytest.mark.parametrize(
+    ("event", "next_donor"),
+    [
+        (lambda registry, clock: clock.advance(LEASE_S / 2), 1),
+        (lambda registry, clock: clock.advance(LEASE_S), 0),
+        (lambda registry, clock: registry.release_donors(Member(5, 0)), 0),
+        (lambda registry, clock: registry.record_served(state(5)), 0),
+        (lambda registry, clock: registry.record_ended(5, 0), 0),
+    ],
+    ids=["fetching", "expired", "released", "serving", "dead"],
+)
+def test_a_joiner_counts_as_load_until_it_is_done(event, next_donor: int) -> None:
     clock = ManualClock()
     registry = registry_of(2, clock)
-    assert members(registry, donor_request(5, count=1)) == [(0, 0)]
-    assert members(registry, donor_request(6, count=1)) == [(1, 0)]
-    registry.release_donors(6, 0)
-    assert members(registry, donor_request(7, count=1)) == [(1, 0)]
-    # Its own lease does not drive it elsewhere.
-    assert members(registry, donor_request(7, count=1)) == [(1, 0)]
-    clock.advance(LEASE_S / 2)
-    registry.register(7, entry())
-    clock.advance(LEASE_S / 2)
-    assert members(registry, donor_request(8, count=1)) == [(0, 0)]
-    registry.record_ended(7, 0)
-    registry.record_ended(8, 0)
-    assert members(registry, donor_request(9, count=1)) == [(0, 0)]
+    assert donor_of(registry, 5) == 0
+    event(registry, clock)
+    assert donor_of(registry, 6) == next_donor
 
 
 def test_a_replica_gives_its_last_two_outer_steps() -> None:
-    registry = registry_of(1)
+    registry, donors = registry_of(1), (Member(0, 0),)
     for outer_step in (2, 3):
-        registry.record_state(0, 0, state(outer_step), host="a", load=0)
-    offered = {k: registry.assign_donors(replace(donor_request(at_least=k), at_most=k)).outer_step for k in (1, 2, 3)}
-    assert offered == {1: -1, 2: 2, 3: 3}
-    registry.record_state(0, 0, state(3, 8), host="a", load=0)
-    answer = registry.assign_donors(donor_request())
-    assert (answer.outer_step, answer.state_hash) == (3, 8)
-    assert registry.assign_donors(replace(donor_request(), at_most=2)).outer_step == 2
+        registry.record_served(state(0, outer_step))
+    offers = [registry.assign_donors(donor_request(at_least=step, at_most=step)) for step in (1, 2, 3)]
+    assert offers == [None, DonorOffer(2, 7, donors), DonorOffer(3, 7, donors)]
+    registry.record_served(state(0, 3, 8))
+    assert registry.assign_donors(donor_request()) == DonorOffer(3, 8, donors)
+    assert registry.assign_donors(donor_request(at_most=2)) == DonorOffer(2, 7, donors)
 
 
 def test_a_new_incarnation_is_no_donor_until_it_reports_its_own_state() -> None:
     registry = registry_of(2)
     registry.register(0, entry(1))
     assert members(registry, donor_request()) == [(1, 0)]
-    registry.record_state(0, 1, state(1), host="a", load=0)
+    registry.record_served(state(0, incarnation=1))
     assert members(registry, donor_request()) == [(0, 1), (1, 0)]
     with pytest.raises(IncarnationEnded, match="incarnation 0 of replica 0 has ended"):
-        registry.record_state(0, 0, state(9), host="a", load=0)
+        registry.record_served(state(0, 9))
     with pytest.raises(IncarnationEnded):
         registry.assign_donors(donor_request(0, incarnation=0))
 
 
 def test_an_unreachable_replica_is_no_donor() -> None:
     registry = Registry()
-    registry.record_state(0, 3, state(1), host="a", load=0)
+    registry.record_served(state(0, incarnation=3))
     assert members(registry, donor_request()) == []
     registry.register(0, entry(3))
-    answer = registry.assign_donors(donor_request())
-    assert [donor.addresses for donor in answer.donors] == [("http://a:3",)]
+    assert members(registry, donor_request()) == [(0, 3)]
 
 
 def test_a_state_that_the_commit_log_does_not_have_is_not_offered() -> None:
     registry = registry_of(3)
     registry.record_holding(Holding(Member(0, 0), registry.state.epoch, CommitId(1)))
-    registry.record_state(1, 0, state(2), host="a", load=0)
-    registry.record_state(2, 0, replace(state(1), commit=CommitId(1, 99)), host="a", load=0)
-    assert registry.assign_donors(donor_request()).outer_step == 1
-    assert members(registry, donor_request()) == [(0, 0), (1, 0)]
+    registry.record_served(state(1, 2))
+    registry.record_served(state(2)._replace(commit=CommitId(1, 99)))
+    assert registry.assign_donors(donor_request()) == DonorOffer(1, 7, ((0, 0), (1, 0)))
 
 
 ACTIONS = st.lists(
-    st.tuples(st.sampled_from(["register", "held", "ended", "donors", "taken"]), st.integers(0, 3), st.integers(0, 2)),
+    st.tuples(
+        st.sampled_from(["register", "served", "ended", "donors", "taken"]), st.integers(0, 3), st.integers(0, 2)
+    ),
     max_size=30,
 )
 
@@ -266,14 +233,14 @@ def act(registry: Registry, action: str, slot: int, incarnation: int, outer_step
         match action:
             case "register":
                 registry.register(slot, entry(incarnation))
-            case "held":
-                registry.record_state(slot, incarnation, state(outer_step), host="a", load=0)
+            case "served":
+                registry.record_served(state(slot, outer_step, incarnation=incarnation))
             case "ended":
                 registry.record_ended(slot, incarnation)
             case "donors":
-                return members(registry, donor_request(slot, incarnation=incarnation, count=2))
+                return members(registry, donor_request(slot, incarnation=incarnation, most_donors=2))
             case _:
-                registry.release_donors(slot, incarnation)
+                registry.release_donors(Member(slot, incarnation))
     except IncarnationEnded:
         assert registry.membership.is_dead(slot, incarnation)
     return []

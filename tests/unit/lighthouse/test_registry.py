@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from elastic_train.lighthouse.members import TEXT_LIMIT, Membership, PeerEntry, RegistryStart
+from elastic_train.lighthouse.members import TEXT_LIMIT, Member, Membership, PeerEntry, RegistryStart
 from elastic_train.lighthouse.registry import IncarnationEnded, Registry, RegistryServer
 from elastic_train.lighthouse.registry_client import RegistrationRefused, RegistryClient
 from elastic_train.net.http_client import RequestFailed, RequestRefused, request_json
@@ -171,7 +171,7 @@ def test_an_outage_of_the_registry_logs_two_lines(
     server.close()
     for _ in range(20):
         client.fetch_membership()
-        client.request_donors(0, 0, "a", at_least=0, count=1)
+        client.fetch_cut_off(Member(0, 0))
     successor = RegistryServer("127.0.0.1", port, TOKEN)
     try:
         for _ in range(3):
@@ -188,7 +188,9 @@ def test_an_outage_of_the_registry_logs_two_lines(
 REGISTRATION = {"slot": 0, "incarnation": 0, "addresses": list(RANKS)}
 
 
-@pytest.mark.parametrize("target", ["/roll", "/register", "/ended", "/held", "/donors", "/taken", "/retired", "/vote"])
+@pytest.mark.parametrize(
+    "target", ["/roll", "/register", "/ended", "/served", "/donors", "/taken", "/retired", "/vote"]
+)
 def test_a_client_without_the_token_gets_401(keep, server: RegistryServer, client: RegistryClient, target: str) -> None:
     with pytest.raises(RequestRefused, match="401"):
         keep(RegistryClient(server.url, "another")).send(target, REGISTRATION).result(TIMEOUT_S)

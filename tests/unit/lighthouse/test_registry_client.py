@@ -4,11 +4,11 @@ import pytest
 
 from elastic_train.lighthouse.members import (
     CommitId,
-    DonorList,
+    DonorOffer,
+    DonorRequest,
     LinkReport,
-    ListedDonor,
     Member,
-    StateReport,
+    ServedState,
     WaitReport,
     parse,
 )
@@ -23,12 +23,11 @@ HASH = -(2**63)
 
 
 def hold(client: RegistryClient, slot: int, outer_step: int, incarnation: int = 0) -> None:
-    client.report_state(StateReport(slot, incarnation, CommitId(outer_step), HASH, "a", 0))
+    client.report_served(ServedState(Member(slot, incarnation), CommitId(outer_step), HASH, "a", 0))
 
 
-def slots(donor_list: DonorList | None) -> list[int]:
-    assert donor_list is not None
-    return [donor.slot for donor in donor_list.donors]
+def offer_to(client: RegistryClient, joiner: int, **fields) -> DonorOffer | None:
+    return client.request_donors(DonorRequest(Member(joiner, 0), "a", 0, None, 1, None, ())._replace(**fields))
 
 
 def successor_of(server: RegistryServer) -> RegistryServer:
@@ -41,10 +40,8 @@ def test_a_joiner_gets_the_donors_with_the_newest_state(client: RegistryClient) 
     for slot in (0, 1):
         client.register(slot, 2, RANKS[: slot + 1])
         hold(client, slot, slot + 4, incarnation=2)
-    donor = ListedDonor(slot=1, incarnation=2, addresses=RANKS)
-    expected = DonorList(outer_step=5, state_hash=HASH, donors=(donor,))
-    assert client.request_donors(3, 0, "b", at_least=0, count=2) == expected
-    assert client.request_donors(3, 0, "b", at_least=6, count=2) == DonorList()
+    assert offer_to(client, 3, most_donors=2) == DonorOffer(5, HASH, (Member(1, 2),))
+    assert offer_to(client, 3, at_least=6) is None
 
 
 def test_a_joiner_can_restrict_its_donors(client: RegistryClient) -> None:
@@ -52,21 +49,18 @@ def test_a_joiner_can_restrict_its_donors(client: RegistryClient) -> None:
         client.register(slot, 0, RANKS)
         hold(client, slot, 4)
         hold(client, slot, 5)
-    assert slots(client.request_donors(2, 0, "a", at_least=0, count=2, avoid={(3, 0)})) == [0, 1]
-    assert slots(client.request_donors(2, 0, "a", at_least=0, count=4, among={1, 2})) == [1]
-    replaced = client.request_donors(2, 0, "a", at_least=4, at_most=4, count=1)
-    assert replaced is not None
-    assert replaced.outer_step == 4
+    assert offer_to(client, 2, most_donors=2, avoid=[(3, 0)]).slots == [0, 1]
+    assert offer_to(client, 2, most_donors=4, among=[1, 2]).slots == [1]
+    assert offer_to(client, 2, at_least=4, at_most=4).outer_step == 4
 
 
 def test_joiners_are_sent_to_different_donors_until_they_are_done(client: RegistryClient) -> None:
     for slot in (0, 1):
         client.register(slot, 0, RANKS)
         hold(client, slot, 4)
-    choices = [slots(client.request_donors(joiner, 0, "a", at_least=0, count=1)) for joiner in (2, 3)]
-    assert choices == [[0], [1]]
-    client.release_donors(3, 0)
-    assert slots(client.request_donors(4, 0, "a", at_least=0, count=1)) == [1]
+    assert [offer_to(client, joiner).slots for joiner in (2, 3)] == [[0], [1]]
+    client.release_donors(Member(3, 0))
+    assert offer_to(client, 4).slots == [1]
 
 
 def test_a_dead_incarnation_is_neither_donor_nor_joiner(client: RegistryClient) -> None:
@@ -74,16 +68,18 @@ def test_a_dead_incarnation_is_neither_donor_nor_joiner(client: RegistryClient) 
     hold(client, 0, 4)
     client.report_ended(0, 0)
     hold(client, 0, 5)
-    assert client.request_donors(1, 0, "a", at_least=0, count=1) == DonorList()
-    assert client.request_donors(0, 0, "a", at_least=0, count=1) is None
+    assert offer_to(client, 1) is None
+    client.register(1, 0, RANKS)
+    hold(client, 1, 4)
+    assert (offer_to(client, 2).slots, offer_to(client, 0)) == ([1], None)
 
 
 def test_no_client_waits_for_a_registry_that_is_away(server: RegistryServer, client: RegistryClient) -> None:
     client.register(0, 0, RANKS)
     server.close()
     hold(client, 0, 4)
-    client.release_donors(0, 0)
-    assert client.request_donors(1, 0, "a", at_least=0, count=1) is None
+    client.release_donors(Member(0, 0))
+    assert offer_to(client, 1) is None
     assert not client.report_retired(2)
     assert not client.report_links(LinkReport(Member(0, 0), 0, (1,)))
     assert client.report_wait(WaitReport(Member(0, 0), 0, 1.0)) == ()
@@ -116,9 +112,7 @@ def test_a_state_report_restores_donor_and_retirements_in_a_restarted_registry(
         fresh = keep(RegistryClient(successor.url, TOKEN))
         hold(client, 0, 5, incarnation=1)
         assert client.refresh(TIMEOUT_S)
-        donor_list = fresh.request_donors(1, 0, "a", at_least=0, count=1)
-        assert donor_list is not None
-        assert (donor_list.outer_step, [donor.addresses for donor in donor_list.donors]) == (5, [RANKS])
+        assert offer_to(fresh, 1) == DonorOffer(5, HASH, (Member(0, 1),))
         assert fresh.fetch_membership().retired == (3, 2)
     finally:
         successor.close()
@@ -135,8 +129,8 @@ def test_the_order_of_the_retired_outlives_the_registry(keep, server: RegistrySe
 
 
 MEMBER = {"slot": 1, "incarnation": 0}
-GOOD_REQUEST = MEMBER | {"host": "a", "at_least": 0, "at_most": None, "count": 1, "among": None, "avoid": []}
-GOOD_STATE = MEMBER | {"commit": [1, 5], "state_hash": 1, "host": "a b.é", "load": 0}
+GOOD_REQUEST = DonorRequest(Member(1, 0), "a", 0, None, 1, None, ())._asdict()
+GOOD_STATE = {"member": [1, 0], "commit": [1, 5], "state_hash": 1, "host": "a b.é", "load": 0}
 GOOD_HOLDING = {"member": [1, 0], "epoch": [0, 1], "commit": [1, 5], "number": 1}
 GOOD_VOTE = GOOD_HOLDING | {"parent": [0, 0], "participants": 1, "state_hash": None, "gives_up": False}
 GOOD_WAIT = {"member": [1, 0], "rank": 0, "waited_s": None}
@@ -148,7 +142,7 @@ GOOD_PROGRESS = MEMBER | {"outer_step": -1, "at_sync": True, "left": False, "is_
     ("target", "body"),
     [
         ("/donors", GOOD_REQUEST),
-        ("/held", GOOD_STATE),
+        ("/served", GOOD_STATE),
         ("/holding", GOOD_HOLDING),
         ("/confirm", GOOD_HOLDING),
         ("/vote", GOOD_VOTE),
@@ -164,15 +158,15 @@ def test_a_valid_request_body_is_accepted(client: RegistryClient, target: str, b
 @pytest.mark.parametrize(
     ("target", "body"),
     [
-        ("/held", []),
-        ("/held", {**GOOD_STATE, "slot": -1}),
-        ("/held", {**GOOD_STATE, "commit": [-1, 5]}),
-        ("/held", {**GOOD_STATE, "host": "a\0b"}),
-        ("/held", {**GOOD_STATE, "state_hash": 2**63}),
-        ("/held", {**GOOD_STATE, "state_hash": "1"}),
-        ("/held", {**GOOD_STATE, "host": None}),
-        ("/held", {**GOOD_STATE, "load": True}),
-        ("/donors", {**GOOD_REQUEST, "count": 0}),
+        ("/served", []),
+        ("/served", {**GOOD_STATE, "member": [-1, 0]}),
+        ("/served", {**GOOD_STATE, "commit": [-1, 5]}),
+        ("/served", {**GOOD_STATE, "host": "a\0b"}),
+        ("/served", {**GOOD_STATE, "state_hash": 2**63}),
+        ("/served", {**GOOD_STATE, "state_hash": "1"}),
+        ("/served", {**GOOD_STATE, "host": None}),
+        ("/served", {**GOOD_STATE, "load": True}),
+        ("/donors", {**GOOD_REQUEST, "most_donors": 0}),
         ("/donors", {**GOOD_REQUEST, "at_least": None}),
         ("/donors", {**GOOD_REQUEST, "at_most": "x"}),
         ("/donors", {**GOOD_REQUEST, "among": 3}),
@@ -209,10 +203,11 @@ def test_an_invalid_request_body_is_refused(client: RegistryClient, target: str,
         [],
         {},
         {"donors": None},
-        {"donors": [{"slot": 0, "incarnation": 0}], "outer_step": 1, "state_hash": 1},
-        {"donors": [{"slot": 0, "incarnation": 0, "addresses": []}]},
+        {"donors": [], "outer_step": 1, "state_hash": 1},
+        {"donors": [[0]], "outer_step": 1, "state_hash": 1},
+        {"donors": [[slot, 0] for slot in range(9)], "outer_step": 1, "state_hash": 1},
     ],
 )
-def test_an_invalid_donor_list_is_refused(value: Any) -> None:
-    with pytest.raises(ValueError, match="invalid DonorList"):
-        parse(DonorList, value)
+def test_an_invalid_offer_is_refused(value: Any) -> None:
+    with pytest.raises(ValueError, match="invalid DonorOffer"):
+        parse(DonorOffer, value)

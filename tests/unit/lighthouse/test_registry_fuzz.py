@@ -12,7 +12,16 @@ from hypothesis import strategies as st
 from elastic_train.event_types import REPLICA_LIMIT
 from elastic_train.lighthouse.grace_window import GraceWindow
 from elastic_train.lighthouse.liveness import is_responding
-from elastic_train.lighthouse.members import INT64, CommitOutcome, DonorList, Membership, Slots, Verdict, parse
+from elastic_train.lighthouse.members import (
+    INT64,
+    CommitOutcome,
+    DonorOffer,
+    DonorRequest,
+    Membership,
+    Slots,
+    Verdict,
+    parse,
+)
 from elastic_train.lighthouse.registry import Registry, RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.net.http_client import RequestRefused
@@ -29,7 +38,7 @@ REQUESTS = {
     "/ended": MEMBER,
     "/retired": {"slot": 1},
     "/taken": MEMBER,
-    "/held": MEMBER | {"commit": [3, 7], "state_hash": -5, "host": "a", "load": 0},
+    "/served": {"member": [1, 2], "commit": [3, 7], "state_hash": -5, "host": "a", "load": 0},
     "/progress": MEMBER | {"outer_step": 3, "at_sync": True, "left": False, "is_member": True, "quorum": 7},
     "/holding": HOLDING,
     "/confirm": HOLDING,
@@ -38,7 +47,7 @@ REQUESTS = {
     "/links": {"member": [1, 2], "rank": 0, "unreached": [0]},
     "/cut_off": MEMBER,
     "/quorum": {"key": 7, "absent": [1]},
-    "/donors": MEMBER | {"host": "a", "at_least": 0, "at_most": 9, "count": 2, "among": [0], "avoid": [[0, 1]]},
+    "/donors": DonorRequest([1, 2], "a", 0, 9, 2, [0], [[0, 1]])._asdict(),
 }
 
 
@@ -110,18 +119,14 @@ def test_a_membership_is_usable_or_refused(answer: Any) -> None:
 
 
 @fuzz()
-@given(changed({"outer_step": 3, "state_hash": -5, "donors": [PEER]}))
-@example({"outer_step": 3, "state_hash": INT64, "donors": [PEER]})
-def test_a_list_of_donors_fits_a_broadcast_or_is_refused(answer: Any) -> None:
+@given(changed({"outer_step": 3, "state_hash": -5, "donors": [[1, 2]]}))
+@example({"outer_step": 3, "state_hash": INT64, "donors": [[1, 2]]})
+def test_an_offer_fits_a_broadcast_or_is_refused(answer: Any) -> None:
     try:
-        donor_list = parse(DonorList, answer)
+        offer = parse(DonorOffer, answer)
     except ValueError:
         return
-    numbers = [
-        donor_list.outer_step,
-        donor_list.state_hash,
-        *(n for donor in donor_list.donors for n in (donor.slot, donor.incarnation)),
-    ]
+    numbers = [offer.outer_step, offer.state_hash, *(number for donor in offer.donors for number in donor)]
     assert all(-INT64 <= number < INT64 for number in numbers)
 
 

@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 import torch
 
-from elastic_train.diloco.common.peers import DonorOffer
 from elastic_train.diloco.interval import Interval
 from elastic_train.diloco.updates.committed_state import CommittedState
 from elastic_train.diloco.updates.healing import Healer
 from elastic_train.diloco.updates.outer_state import flatten
 from elastic_train.diloco.updates.snapshot_publisher import INNER, OUTER, SnapshotPublisher
+from elastic_train.lighthouse.members import DonorOffer
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.replica.checkpoint.host_copies import HostCopies

@@ -7,11 +7,11 @@ import pytest
 import torch
 
 from elastic_train.diloco.common.peer_endpoint import NO_STATE, PeerEndpoint
-from elastic_train.diloco.common.peers import DonorOffer, Peers
+from elastic_train.diloco.common.peers import Peers
 from elastic_train.diloco.common.settings import EngineSettings, TransferSettings
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.updates.snapshot_publisher import INNER, OUTER
-from elastic_train.lighthouse.members import CommitId, ReplicaProgress
+from elastic_train.lighthouse.members import CommitId, DonorOffer, ReplicaProgress
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.lighthouse.registry_client import RegistrationRefused, RegistryClient, RegistryUnreachable
 from elastic_train.peer_ckpt.client import PeerClient

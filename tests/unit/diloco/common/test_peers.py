@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 import torch
 
-from elastic_train.diloco.common.peers import NO_OFFER, DonorOffer, Peers
+from elastic_train.diloco.common.peers import Peers
 from elastic_train.diloco.common.settings import TransferSettings
-from elastic_train.lighthouse.members import CommitId, Member, ReplicaProgress, StateReport
+from elastic_train.lighthouse.members import CommitId, DonorOffer, Member, ReplicaProgress, ServedState
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.peer_ckpt.client import Fetched, PeerClient, TransferFailed
@@ -55,7 +55,8 @@ class World:
         replica = Replica(slot, incarnation)
         self.replicas.append(replica)
         self.registry_client.register(slot, incarnation, [replica.server.address])
-        self.registry_client.report_state(StateReport(slot, incarnation, CommitId(outer_step), state_hash, HOST, load))
+        state = ServedState(Member(slot, incarnation), CommitId(outer_step), state_hash, HOST, load)
+        self.registry_client.report_served(state)
         assert self.registry_client.refresh(TIMEOUT_S)
         return replica
 
@@ -166,14 +167,6 @@ def test_the_registry_decides_which_peers_are_dead(world: World) -> None:
 
 
 # -- what is offered ---------------------------------------------------------------------------------------------------
-
-
-def test_an_offer_survives_a_round_trip() -> None:
-    offer = DonorOffer(outer_step=5, state_hash=-9, donors=((1, 0), (3, 2)))
-
-    assert len(offer.to_ints()) == len(NO_OFFER)
-    assert DonorOffer.from_ints(offer.to_ints()) == offer
-    assert DonorOffer.from_ints(NO_OFFER) is None
 
 
 def test_the_registry_chooses_the_donors_of_the_newest_state(world: World) -> None:

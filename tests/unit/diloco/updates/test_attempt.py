@@ -510,7 +510,6 @@ def test_a_background_attempt_can_be_cancelled_before_its_quorum() -> None:
     assert not background._thread.is_alive()
     quorum_request.answered.set()
     assert attempts == []
-    assert not background.began
 
 
 def test_a_background_attempt_cannot_be_cancelled_after_its_quorum() -> None:
@@ -526,7 +525,6 @@ def test_a_background_attempt_cannot_be_cancelled_after_its_quorum() -> None:
     assert running.wait(TIMEOUT_S)
 
     assert not background.cancel()
-    assert background.began
     go.set()
     assert background.wait(lambda: None) is end
     assert not background.cancel()

@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 import torch
 
-from elastic_train.diloco.common.peers import DonorOffer
 from elastic_train.diloco.engine import NoPeerState, StateSource, Sync, SyncKind
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.schedule import OuterSchedule
@@ -15,7 +14,7 @@ from elastic_train.diloco.updates.committed_state import history_in
 from elastic_train.diloco.updates.contribution import Contribution
 from elastic_train.diloco.updates.healing import CannotCatchUp
 from elastic_train.diloco.updates.snapshot_publisher import INNER, OUTER
-from elastic_train.lighthouse.members import CommitId, Member
+from elastic_train.lighthouse.members import CommitId, DonorOffer, Member
 from elastic_train.peer_ckpt.client import TransferFailed, Unwanted
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Snapshot

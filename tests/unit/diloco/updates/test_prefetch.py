@@ -10,13 +10,12 @@ import pytest
 import torch
 from hypothesis import given
 
-from elastic_train.diloco.common.peers import DonorOffer
 from elastic_train.diloco.engine import StateSource, Sync, SyncKind
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.updates.prefetch import Prefetcher
 from elastic_train.diloco.updates.snapshot_publisher import INNER, OUTER
 from elastic_train.diloco.updates.state_in_memory import StateInMemory, StatePart
-from elastic_train.lighthouse.members import Member, ReplicaProgress
+from elastic_train.lighthouse.members import DonorOffer, Member, ReplicaProgress
 from elastic_train.peer_ckpt.client import Destination, Donor, Fetched, TransferFailed
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Snapshot
