@@ -21,11 +21,13 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from ctypes import c_double
 from datetime import timedelta
-from functools import partial
+from functools import lru_cache, partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, TypeVar, cast
+from unittest.mock import patch
 
 import psutil
 
@@ -49,6 +51,7 @@ from elastic_train.lighthouse.members import (
 )
 from elastic_train.lighthouse.registry_link import LINK_ROUTE, PING, LinkEnd, encode
 from elastic_train.lighthouse.tunnel import Tunnel
+from elastic_train.net.bounded_json import parse_json
 from elastic_train.net.forwarding import LOOPBACK
 from elastic_train.net.http_client import Connection as HttpClient
 from elastic_train.net.tls import Tls, set_host_tls
@@ -64,6 +67,7 @@ _POLL_S = 1.0
 """As the controller's probe."""
 _REPORTS_PER_WINDOW = 4
 """As ``diloco/common/grace.py``, which imports torch."""
+_PARSED_LINES = 64
 _SPREAD = 0.1
 """Share of the interval over which the stand-ins reach a sync."""
 
@@ -89,7 +93,12 @@ def run_stand_ins(
     listening = _fork_server(partial(_serve, config, token, tls))
     # As a ReplicaActor's, it does not share the GIL with the replicas.
     tunnel = _fork_server(lambda: Tunnel(listening.lighthouse, tls, _WAIT.total_seconds()).address)
-    results.send(_Crowd(config, listening, tunnel, token, tls, ranks).measure(syncs, interval_s))
+    slowest_probe_s = multiprocessing.RawValue(c_double)
+    _fork_server(threading.Thread(target=_probe, args=(listening.lighthouse, slowest_probe_s), daemon=True).start)
+    # All stand-ins get the same pushes. Parsing each copy would delay the answers behind them by seconds.
+    parse_once = lru_cache(_PARSED_LINES)(parse_json)
+    patch(f"{LinkEnd.__module__}.parse_json", lambda line: parse_once(bytes(line))).start()
+    results.send(_Crowd(config, listening, tunnel, token, tls, ranks).measure(syncs, interval_s, slowest_probe_s))
     threading.Event().wait()
 
 
@@ -98,6 +107,15 @@ def _serve(config: RunConfig, token: str, tls: Tls) -> Listening:
     services = LighthouseServices(config, token, tls)
     _KEPT.append(services)
     return services.start(Ports(lighthouse=0, registry=0), RegistryStart(), lambda request: None)
+
+
+def _probe(address: str, slowest_s: c_double) -> None:
+    """As the controller's probe. Among the stand-ins' threads it would measure their wait for the GIL."""
+    while True:
+        began = time.monotonic()
+        is_responding(address, _WAIT.total_seconds())
+        slowest_s.value = max(slowest_s.value, time.monotonic() - began)
+        time.sleep(_POLL_S)
 
 
 def _fork_server(start: Callable[[], T]) -> T:
@@ -232,7 +250,7 @@ class _StandIn:
 
 
 class _Crowd:
-    """All stand-ins, and the controller's probe."""
+    """All stand-ins."""
 
     def __init__(self, config: RunConfig, listening: Listening, tunnel: str, token: str, tls: Tls, ranks: int) -> None:
         self.listening, self.token, self.tls, self.ranks = listening, token, tls, ranks
@@ -241,21 +259,19 @@ class _Crowd:
         self._config = config
         self._server = psutil.Process(listening.process[0])
         self._stand_ins: dict[int, _StandIn] = {}
-        self._probes: list[float] = []
 
-    def measure(self, syncs: int, interval_s: float) -> dict[str, Any]:
+    def measure(self, syncs: int, interval_s: float, slowest_probe_s: c_double) -> dict[str, Any]:
         count, began = self.count, time.monotonic()
         threading.Thread(target=self._receive, daemon=True).start()
         for slot in range(count):
             self._start(Member(slot, 0), CommitId(0))
         _await([stand_in.register() for stand_in in self._stand_ins.values()])
         _await([stand_in.enter() for stand_in in self._stand_ins.values()])
-        threading.Thread(target=self._probe, daemon=True).start()
         start = {"start_s": time.monotonic() - began, "start_cpu_s": self._cpu_s()}
         members: list[int] = []
         quorum_s, commit_s, notice_s = [], [], []
         began, cpu_s = time.monotonic(), self._cpu_s()
-        self._probes.clear()
+        slowest_probe_s.value = 0.0
         with ThreadPoolExecutor(count) as pool:
             for outer_step in range(syncs):
                 arrival = time.monotonic()
@@ -272,7 +288,7 @@ class _Crowd:
             "quorum_s": max(0.0, statistics.median(quorum_s)),
             "commit_s": statistics.median(commit_s),
             "notice_s": statistics.median(notice_s),
-            "probe_s": max(self._probes, default=0.0),
+            "probe_s": slowest_probe_s.value,
             "memory_mb": self._server.memory_info().rss / 1e6,
             "threads": self._server.num_threads(),
         }
@@ -314,13 +330,6 @@ class _Crowd:
         self._stand_ins[slot].heal(victim.commit)
         _await([self._stand_ins[slot].enter()])
         return max((stand_in.ends[slot] for stand_in in others), default=began) - began
-
-    def _probe(self) -> None:
-        while True:
-            began = time.monotonic()
-            is_responding(self.listening.lighthouse, _WAIT.total_seconds())
-            self._probes.append(time.monotonic() - began)
-            time.sleep(_POLL_S)
 
     def _cpu_s(self) -> float:
         return float(sum(self._server.cpu_times()[:2]))
