@@ -21,6 +21,8 @@ IMPORT_WAIT = "PyTorch to be imported"
 """The ``what`` of the wait that is part of every start on a host with a fork server. It is no trouble."""
 LINK_WAIT = "a broken link"
 """The ``what`` of the wait that follows ``link_broken``."""
+MISSED_WINDOW = "kept the others waiting for diloco.grace_s"
+"""Ends the ``error`` of a ``sync_retried`` that the grace window has caused. The late replicas come before it."""
 PREEMPTED = "a process of it was told to end, by SIGTERM"
 ASKED_TO_LEAVE = "it was asked to leave, from outside"
 """The ``error`` of a replica that left in order, on a scheduler's notice or at the user's request. Readers of logs tell
@@ -101,7 +103,7 @@ _RUN = {
     ),
     "lighthouse_started": EventType(
         "the process of the Lighthouse and the registry listens, at first and after each loss",
-        {"address": "with `lighthouse.address` that of the registry alone", "pid": "", "restarts": "0 at first"},
+        {"address": "of the Lighthouse and its page, also of an external one", "pid": "", "restarts": "0 at first"},
         console=("the sync coordinator has restarted",),
     ),
     "lighthouse_lost": EventType(
@@ -301,7 +303,8 @@ _SYNC = {
         "an attempt at that outer step failed; nothing has changed, and the sync is retried",
         {"outer_step": "", "attempt": "", "cause": "`comm_error`", "error": "one line", "duration_s": ""},
         console=("tries the sync again",),
-        remedy="One after a failure is normal. For many without a failure, see [`comm_error`](#causes).",
+        remedy="One after a failure is normal. If one replica's `error` names `diloco.grace_s`, the others have only "
+        "seen it give up. For many without either, see [`comm_error`](#causes).",
     ),
     "doubt_settled": EventType(
         "it had voted for that outer step, got no answer from the registry, and learned the outcome by asking again",

@@ -1,7 +1,7 @@
 /* A model of the commit protocol for Spin, which tries every order of its steps. docs/design.md states the rules, and
    elastic_train/lighthouse/commit_log.py implements them. tests/unit/scripts/test_commit_model.py runs this:
 
-       spin -a commit_model.pml && gcc -O2 -DSAFETY -DBFS -o pan pan.c && ./pan -E
+       spin -a commit_model.pml && gcc -w -O2 -DSAFETY -DBFS -o pan pan.c && ./pan -E
 
    Any replicas may form a quorum at any time. Any answer may come late or never. Any replica may die and return
    without a state, and the registry may forget its log at any time. Each -D flag of spin below takes one rule away,
@@ -40,7 +40,7 @@ inline look_up(commit) {
   od
 }
 
-/* The state of every living replica is a commit of the log. So there is one model, and no commit that a replica holds
+/* The state of every living replica is the head or one of its ancestors. So there is one model, and no commit that a replica holds
    is lost. */
 inline check() {
   for (i : 0 .. REPLICAS - 1) {
@@ -83,6 +83,8 @@ active [REPLICAS] proctype replica() {
        is_confirmed[_pid] = (ancestor == coming[_pid]); ancestor = 0 }
   :: d_step { is_confirmed[_pid] -> held[_pid] = coming[_pid]; forget_coming(); check() }
   :: d_step { !is_idle -> forget_coming() }
+  /* It goes back to an earlier commit, for which it needs no answer (HeldCommit.return_to). */
+  :: d_step { is_idle && held[_pid] != NONE -> held[_pid] = parent[held[_pid]]; check() }
   /* It dies. Once that is known, it need not report. */
   :: d_step { held[_pid] = NONE; forget_coming(); unreported[_pid] = false; check() }
   /* Rule 3: it reports its commit, and the newest becomes the head. Rule 4: it then ignores earlier answers. */

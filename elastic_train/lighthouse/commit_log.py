@@ -1,6 +1,6 @@
 """The commit log: the one place that decides whether an outer step has happened.
 
-It keeps one invariant: the state of every living replica is a commit of this log. Its last commit is the *head*.
+Its last commit is the *head*. It keeps one invariant: the state of every living replica is the head or an ancestor.
 ``docs/design.md`` has the argument, and ``scripts/commit_model.pml`` a model of it. The rules, and where they are:
 
 1. An attempt commits if all its participants vote for one hash, and its parent is the head (``vote``).

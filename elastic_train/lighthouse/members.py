@@ -225,6 +225,8 @@ class RegistryStart:
     """The controller's copy, which may lack the newest registrations."""
     replicas: tuple[Member, ...] = ()
     """Each slot's last incarnation that it has told to train. No other can have a commit."""
+    quorums_before: int = 0
+    """The highest quorum number in the log, if a Lighthouse starts too. The replicas that saw it may be dead."""
 
 
 class ServedState(NamedTuple):
@@ -337,11 +339,11 @@ class Changes:
     progress: Mapping[_SlotKey, ReplicaProgress] = field(default_factory=dict)
     readiness: Mapping[_SlotKey, Readiness] = field(default_factory=dict)
     epoch: Epoch = Epoch()  # noqa: RUF009
+    quorums_before: Count = 0
 
     def to_json(self) -> dict[str, Any]:
         readiness = {slot: report.to_json() for slot, report in self.readiness.items()}
-        membership = self.membership.to_json()
-        return {"membership": membership, "progress": self.progress, "readiness": readiness, "epoch": self.epoch}
+        return vars(self) | {"membership": self.membership.to_json(), "readiness": readiness}
 
 
 def _newest(ours: Mapping[int, int], theirs: Mapping[int, int]) -> dict[int, int]:

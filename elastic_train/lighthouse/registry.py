@@ -73,7 +73,7 @@ class Registry:
         """
         start = start or RegistryStart()
         self._clock = clock or SystemClock()
-        self.state = VersionedState(start.membership)
+        self.state = VersionedState(start.membership, start.quorums_before)
         self._log = CommitLog(start.restarts, start.replicas, lambda epoch: self.state.apply(Changes(epoch=epoch)))
         self._log.remove_dead(self.membership.is_dead)
         self._window = window

@@ -12,9 +12,11 @@ from elastic_train.lighthouse.members import Changes, Epoch, Member, Membership,
 class VersionedState:
     """The registry's own state, or a copy of it; thread-safe. Its size depends only on the number of slots."""
 
-    def __init__(self, membership: Membership | None = None) -> None:
+    def __init__(self, membership: Membership | None = None, quorums_before: int = 0) -> None:
         self.membership = Membership()
         self.epoch = Epoch()
+        self.quorums_before = quorums_before
+        """As in ``RegistryStart``."""
         self.version = 0
         self.membership_version = 0
         """The version of the last change of membership, readiness or epoch. These are rare, and urgent."""
@@ -76,6 +78,7 @@ class VersionedState:
                     _stamp(self._readiness_versions, slot, version)
             if changes.epoch > self.epoch:
                 self.epoch, self.membership_version, is_new = changes.epoch, version, True
+                self.quorums_before = max(self.quorums_before, changes.quorums_before)
             if not is_new:
                 return
             self.version = version
@@ -97,7 +100,11 @@ class VersionedState:
                 slot: self._readiness[slot] for slot in _slots_changed_after(self._readiness_versions, version)
             }
             return self.version, Changes(
-                membership=membership, progress=progress, readiness=readiness, epoch=self.epoch
+                membership=membership,
+                progress=progress,
+                readiness=readiness,
+                epoch=self.epoch,
+                quorums_before=self.quorums_before,
             )
 
     def _merge(self, update: Membership, version: int) -> bool:

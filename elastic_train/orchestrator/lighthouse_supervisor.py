@@ -265,7 +265,8 @@ class LighthouseSupervisor:
         # Store it before it starts, so that ``close`` stops it after an interruption.
         self._process = process
         replicas = tuple(Member(*ready) for ready in self._run.ready_incarnations.items())
-        start = RegistryStart(restarts=self._starts, membership=membership, replicas=replicas)
+        quorums = 0 if self._run.config.lighthouse.address else self._run.run_attempt.highest_quorum_id
+        start = RegistryStart(restarts=self._starts, membership=membership, replicas=replicas, quorums_before=quorums)
         self._starts += 1
         listening = await process.start(self._ports, start)
         self._started_at = self._run.clock.monotonic()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from typing import Any
 
 from elastic_train.config import ConfigError, EnvironmentProblem
@@ -149,12 +150,12 @@ class OrchestrationManager:
         """
         loop, config = asyncio.get_running_loop(), self._run.config
         running = set(slots)
-        finish_by: float | None = None
+        finished_at: float | None = None
         slot_end: SlotEnd | None = None
         stop: SlotEnd | None = None
         has_lost_writers = False
         while running and (stop is None or any(slot.finished for slot in self._slots)):
-            timeout = None if finish_by is None else _POLL_S
+            timeout = None if finished_at is None else _POLL_S
             done, _ = await asyncio.wait(running, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
                 slot_end = task.result()
@@ -166,10 +167,9 @@ class OrchestrationManager:
             if not any(slot.finished for slot in self._slots):
                 continue
             await self._merge_all()
-            finish_by = finish_by or loop.time() + config.finish_s
-            if loop.time() < finish_by and any(slots[task].state in _IN_THE_RUN for task in running):
+            finished, finished_at = [slot for slot in self._slots if slot.finished], finished_at or loop.time()
+            if any(self._is_awaited(slots[task], finished[0], loop.time() - finished_at) for task in running):
                 continue
-            finished = [slot for slot in self._slots if slot.finished]
             if await write_last_state(self._run, finished, full=not config.checkpoint.last_save_model_only):
                 # The task of a slot that has ended is about to return.
                 for task in [task for task in running if not slots[task].state.is_end]:
@@ -180,7 +180,7 @@ class OrchestrationManager:
             has_lost_writers = True
             restarts = {slot.restart_after_lost_end(): slot for slot in finished}
             self._supervising += restarts
-            slots, running, finish_by = slots | restarts, running.union(restarts), None
+            slots, running, finished_at = slots | restarts, running.union(restarts), None
         if stop is not None:
             if has_lost_writers and await accept_written_end(self._run):
                 return RunResult(status="succeeded")
@@ -188,6 +188,12 @@ class OrchestrationManager:
         if slot_end is not None and slot_end.cause is not None:
             return RunResult(status="failed", cause=slot_end.cause, reason=f"no replica is left: {slot_end.reason}")
         return RunResult(status="failed", cause="exception", reason="no replica could write the last state")
+
+    def _is_awaited(self, slot: ReplicaSlot, finished: ReplicaSlot, waited_s: float) -> bool:
+        """Return whether the last write waits for a slot. One that has the last commit may still be evaluating it."""
+        config = self._run.config
+        is_late = slot.outer_step < finished.outer_step and waited_s >= (config.diloco.grace_s or math.inf)
+        return slot.state in _IN_THE_RUN and waited_s < config.finish_s and not is_late
 
     async def _finish_writes(self) -> None:
         await asyncio.gather(*(slot.finish_write() for slot in self._slots))

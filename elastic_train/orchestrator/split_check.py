@@ -1,6 +1,7 @@
 """Compares the hashes of each commit as they arrive, and logs ``run_split`` if living replicas hold two models.
 
-The protocol rules a split out, so this check only reports. The replicas mend one themselves, by a fence.
+The protocol rules a split out, so this check only reports. The replicas mend one themselves, by a fence. If the first
+of two hashes is a dead replica's, the run has gone back to an earlier commit, which gets a note.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import asyncio
 from elastic_train.events import Record
 from elastic_train.orchestrator.control_events import RunRestored, control_event
 from elastic_train.orchestrator.run_context import RunContext
+from elastic_train.replica.incarnation import schedule_of
 from elastic_train.run_state.commit_hashes import CommitHashes, LoggedCommit
 
 _MAX_COMMITS = 1 << 13
@@ -28,6 +30,8 @@ class SplitCheck:
         self._has_suspects = asyncio.Event()
         self._split_step: int | None = None
         """The highest outer step of this run attempt at which living replicas differed."""
+        self._lost_holders: set[tuple[int, int]] = set()
+        """Slot and incarnation of the replicas whose lost commits have their note."""
 
     def on_event(self, record: Record) -> None:
         """Apply the next event of the log."""
@@ -65,12 +69,30 @@ class SplitCheck:
         if not self._suspects:
             self._has_suspects.clear()
         for commit in commits:
+            self._note_if_lost(sorted([commit, *self._hashes.rivals(commit)]))
             if is_dead(commit.replica, commit.incarnation):
                 continue
             for rival in self._hashes.rivals(commit):
                 if rival.replica != commit.replica and not is_dead(rival.replica, rival.incarnation):
                     self._report(rival, commit)
                     break
+
+    def _note_if_lost(self, versions: list[LoggedCommit]) -> None:
+        """Say so if a sync of DiLoCo was made again. With averaged gradients that loses no tokens."""
+        run, first = self._run, versions[0]
+        holders = {
+            (commit.replica, commit.incarnation) for commit in versions if commit.anchor_hash == first.anchor_hash
+        }
+        schedule = schedule_of(run.config, run.run_attempt.checkpoint)
+        is_new = len(holders) < len(versions) and self._lost_holders.isdisjoint(holders)
+        is_lost = all(run.registry_client.membership.is_dead(*holder) for holder in holders)
+        if is_new and is_lost and run.config.diloco.traits.uses_registry and first.outer_step > schedule.diloco_from:
+            self._lost_holders |= holders
+            text = (
+                f"the run has gone back to step {schedule.start(first.outer_step - 1)} and trains the later steps "
+                f"again: their syncs were lost with replica {first.replica}, as no living replica had them"
+            )
+            run.log.emit("note", text=text)
 
     def _report(self, first: LoggedCommit, second: LoggedCommit) -> None:
         """Log a split, unless it is the last one: these two have not agreed since."""

@@ -69,7 +69,7 @@ class Connections:
         self.sync_events = sync_events
         self.memory = memory
         self.frozen = frozen or FrozenParameters()
-        self.numbering = QuorumNumbering(settings.quorums_before)
+        self.numbering = QuorumNumbering(settings.quorums_before, lambda: held.registry.state.quorums_before)
         self.is_member = False
         self._hooks = hooks
         registry, member, rank = held.registry, settings.member, replica_group.rank

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from elastic_train import runtime
 from elastic_train.diloco.common.peer_collectives import PeerGroup
 from elastic_train.diloco.common.quorum import QuorumRequest, name_replicas
+from elastic_train.event_types import MISSED_WINDOW
 
 _REPORTS_PER_WINDOW = 4
 
@@ -53,7 +54,7 @@ class GraceTimer:
             if quorum is None or quorum is not request.quorum or self._waited_s() < grace_s:
                 continue
             if slots := [member.slot for member in quorum.members if member.slot in late]:
-                request.give_up(f"{name_replicas(slots)} kept the others waiting for diloco.grace_s")
+                request.give_up(f"{name_replicas(slots)} {MISSED_WINDOW}")
 
     def _waited_s(self) -> float:
         """Return the time since the last progress. A failed attempt is none, so a hang costs only one window."""

@@ -335,8 +335,10 @@ class QuorumRequest:
 class QuorumNumbering:
     """Numbers quorums for display: the Lighthouse's number, plus the highest seen before each of its restarts."""
 
-    def __init__(self, base: int = 0) -> None:
+    def __init__(self, base: int = 0, least_base: Callable[[], int] = lambda: 0) -> None:
+        """``least_base`` returns ``RegistryStart.quorums_before``."""
         self.base = base
+        self._least_base = least_base
         self._last = 0
         self._members = 0
 
@@ -345,7 +347,7 @@ class QuorumNumbering:
         members = hash(quorum.members)
         if quorum.number < self._last or (quorum.number == self._last and members != self._members):
             self.base += self._last
-        self._last, self._members = quorum.number, members
+        self.base, self._last, self._members = max(self.base, self._least_base()), quorum.number, members
 
     def agree(self, bases: Sequence[int]) -> int:
         """Adopt the highest base among the members, and return the display number."""

@@ -9,6 +9,7 @@ import pytest
 from elastic_train.diloco.gradients.engine import GradientEngine
 from elastic_train.diloco.gradients.model_state import WHOLE
 from elastic_train.events import EventWriter
+from elastic_train.observe.invariants import quorum_ids_rise
 from elastic_train.orchestrator import slot as slot_module
 from elastic_train.orchestrator.restart_policy import decide
 from scripts.explore.kernel import KERNEL
@@ -164,6 +165,35 @@ def test_a_replica_that_hangs_after_the_registrys_answer_is_late(in_own_process)
 
     assert outcome.violations == []
     assert [1] in [event["participants"] for event in named(outcome, "sync_committed")]
+
+
+def test_the_last_write_waits_only_for_the_window_for_a_replica_that_has_missed_the_last_sync(in_own_process):
+    hang = Fault(kind=Kind.PAUSE, slot=1, seconds=60.0, outer_step=3, point="step", watched=1)
+
+    outcome = in_own_process(play, Schedule(0, Settings(grace_s=0.3, has_default_timeouts=True), (hang,)))
+
+    (finished,), (saved,) = named(outcome, "replica_finished"), named(outcome, "checkpoint_saved")
+    assert (outcome.violations, named(outcome, "failure_detected")) == ([], [])
+    assert saved["t"] - finished["t"] < 1.5
+
+
+@pytest.mark.parametrize("lighthouse", [(), (Fault(kind=Kind.KILL_LIGHTHOUSE),)], ids=["", "with the Lighthouse"])
+def test_a_run_that_loses_the_only_holder_of_its_last_syncs_says_so_and_numbers_its_quorums_on(
+    in_own_process, lighthouse
+):
+    faults = (
+        Fault(kind=Kind.PAUSE, slot=1, seconds=4.0, outer_step=1, point="step", watched=1),
+        Fault(kind=Kind.KILL, outer_step=4),
+        *lighthouse,
+    )
+    settings = Settings(steps=40, sync_every=5, step_s=0.1, grace_s=0.3, has_default_timeouts=True)
+
+    outcome = in_own_process(play, Schedule(0, settings, faults))
+
+    (note,) = (event["text"] for event in named(outcome, "note") if "gone back" in event["text"])
+    assert (outcome.violations, list(quorum_ids_rise(outcome.events))) == ([], [])
+    assert note.startswith("the run has gone back to step 5 ")
+    assert "lost with replica 0" in note
 
 
 def test_orphans_write_if_the_only_other_member_is_behind_the_last_checkpoint(in_own_process):
