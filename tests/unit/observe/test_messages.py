@@ -2,6 +2,7 @@
 
 import pytest
 
+from elastic_train.event_types import MISSED_WINDOW
 from elastic_train.observe import messages
 from elastic_train.run_state.state import RunState
 from tests.support import walkthrough
@@ -64,6 +65,16 @@ def test_amounts_are_readable(count: int, text: str) -> None:
             "doubt_settled",
             {"outer_step": 5, "outcome": "abort"},
             "replica 2 missed the result of a sync, and has learned that it failed",
+        ),
+        (
+            "sync_retried",
+            {"attempt": 1, "cause": "comm_error", "error": "all-reduce of rank 0 of 3: rank 1 has died or aborted"},
+            "replica 2 tries the sync again after try 1: communication broke",
+        ),
+        (
+            "sync_retried",
+            {"attempt": 1, "cause": "comm_error", "error": f"all-reduce of rank 0 of 3: replica 1 {MISSED_WINDOW}"},
+            "replica 2 tries the sync again after try 1: replica 1 kept the others waiting for diloco.grace_s",
         ),
         (
             "link_broken",

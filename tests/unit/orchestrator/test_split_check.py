@@ -82,6 +82,31 @@ def test_each_split_among_the_living_is_logged_once(
     play(scenario)
 
 
+@pytest.mark.parametrize(
+    ("commits", "dead", "notes"),
+    [
+        pytest.param("0:2a 0:3a 1:2b 1:3b", [0], 1, id="two syncs are made again"),
+        pytest.param("1:2b 1:3b 0:2a 0:3a", [0], 1, id="the dead one is merged last"),
+        pytest.param("0:2a 1:2b 1:3b 2:3c", [0, 1], 2, id="twice"),
+        pytest.param("0:2a 1:2a 1:3b", [0], 0, id="a survivor had it"),
+        pytest.param("0:2a 2:2a 1:2b", [0], 0, id="a split"),
+    ],
+)
+def test_syncs_that_were_lost_with_their_holders_get_one_note(
+    tmp_path: Path, commits: str, dead: list[int], notes: int
+) -> None:
+    async def scenario() -> None:
+        scene = SplitScene(tmp_path)
+        check = scene.follow()
+        scene.registry.ended = dict.fromkeys(dead, 0)
+        for commit in commits.split():
+            scene.commit(commit)
+            await check.finish()
+        assert sum("has gone back" in event["text"] for event in scene.events("note")) == notes
+
+    play(scenario)
+
+
 def test_a_split_after_a_restore_is_a_new_one(tmp_path: Path) -> None:
     async def scenario() -> None:
         scene = SplitScene(tmp_path)

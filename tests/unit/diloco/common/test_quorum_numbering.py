@@ -42,6 +42,13 @@ def test_replicas_that_begin_anew_together_go_on_counting() -> None:
     assert [shown(numbering, quorum_of(number)) for number in (3, 4, 1)] == [45, 46, 47]
 
 
+def test_a_restarted_lighthouse_counts_on_from_quorums_that_only_the_controller_has_heard_of() -> None:
+    least_bases = iter((0, 9, 9))
+    numbering = QuorumNumbering(least_base=lambda: next(least_bases))
+
+    assert [shown(numbering, quorum_of(number)) for number in (2, 1, 2)] == [2, 10, 11]
+
+
 def test_the_same_number_with_other_members_indicates_a_restart() -> None:
     numbering = QuorumNumbering()
     shown(numbering, quorum_of(1))
