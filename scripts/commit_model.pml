@@ -40,8 +40,8 @@ inline look_up(commit) {
   od
 }
 
-/* The state of every living replica is the head or one of its ancestors. So there is one model, and no commit that a replica holds
-   is lost. */
+/* The state of every living replica is the head or one of its ancestors. So there is one model, and no commit
+   that a replica holds is lost. */
 inline check() {
   for (i : 0 .. REPLICAS - 1) {
     if

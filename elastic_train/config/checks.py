@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from functools import partial
 from urllib.parse import urlsplit
 
+from elastic_train.config.derived import MAX_DONORS
 from elastic_train.config.engines import engines_text
 from elastic_train.config.errors import ConfigError
 from elastic_train.config.fault_spec import FaultSpec, check_kind
@@ -31,7 +32,7 @@ _ENDS_THE_CONTROLLER = (
 
 # Upper limits, far above the useful values and below the harmful ones.
 _AT_MOST: tuple[tuple[str, int], ...] = (
-    ("peer_ckpt.donors", 8),
+    ("peer_ckpt.donors", MAX_DONORS),
     ("peer_ckpt.streams", 16),
     ("peer_ckpt.snapshots", 2),
 )

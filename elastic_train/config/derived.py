@@ -18,6 +18,8 @@ DTYPE_BYTES = {"float32": 4, "bfloat16": 2}
 OUTER_BYTES = 4
 """Anchor, momentum and everything else of the outer sync are float32."""
 
+MAX_DONORS = 8
+"""Of one joiner. Its ranks pass an offer on in a broadcast of fixed length."""
 PIECE_BYTES = 1 << 30
 """With averaged gradients: the most of a rank's parameters that a joiner asks for at once."""
 FIRST_PIECE_SHARE = 16

@@ -16,6 +16,7 @@ from typing import Annotated, Any, NamedTuple, TypeVar, cast
 
 from pydantic import Field, StrictBool, TypeAdapter, ValidationError
 
+from elastic_train.config.derived import MAX_DONORS
 from elastic_train.event_types import REPLICA_LIMIT
 
 logger = logging.getLogger(__name__)
@@ -26,7 +27,6 @@ INT64 = 2**63
 """Ranks pass the registry's numbers on in tensors of signed 64 bit."""
 TEXT_LIMIT = 1024
 """Characters of an address, a host's name or a replica's id."""
-MAX_DONORS = 8
 
 # Without ``strict``, pydantic would take true, 1.0 and "1" for the number 1.
 Slot = Annotated[int, Field(strict=True, ge=0, lt=REPLICA_LIMIT)]
@@ -250,7 +250,7 @@ class DonorRequest(NamedTuple):
     """Lowest acceptable outer step."""
     at_most: Count | None
     """Highest acceptable outer step; None: any. To replace a donor mid-transfer, the joiner needs the same step."""
-    most_donors: Annotated[Count, Field(ge=1)]
+    most_donors: Annotated[int, Field(strict=True, ge=1, le=MAX_DONORS)]
     among: tuple[Slot, ...] | None
     """Slots that may be chosen; None: all."""
     avoid: tuple[Member, ...]

@@ -112,6 +112,10 @@ class EvaluationLedger:
         """Whether there is nothing to ask for or to report. Unmerged events may make an evaluation seem lost."""
         return not self._missed() and all(step > self._newest for step in self._lost) and self._substitute() is None
 
+    def is_expected_of(self, slot: int) -> bool:
+        """Return whether that slot has the turn or a request for an evaluation."""
+        return slot == self._asked_slot or slot in self._turns.values()
+
     def take_request(self) -> EvaluationRequest | None:
         """Return the next request, and count it as sent; None if there is nothing to ask now."""
         self._take_missed()
@@ -196,6 +200,10 @@ class Evaluations:
         self._attempts_at_start = _ATTEMPTS
         if self._enabled:
             log.subscribe(self._ledger.apply)
+
+    def is_expected_of(self, slot: int) -> bool:
+        """As ``EvaluationLedger.is_expected_of``."""
+        return self._ledger.is_expected_of(slot)
 
     async def evaluate_start(self, replica: EvaluatingReplica, run_attempt: RunAttempt) -> ReplicaFailure | None:
         """Hold a ready replica until the starting weights are evaluated, by it or another. Return its failure, if any.

@@ -7,6 +7,8 @@ of two hashes is a dead replica's, the run has gone back to an earlier commit, w
 from __future__ import annotations
 
 import asyncio
+import math
+from itertools import pairwise
 
 from elastic_train.events import Record
 from elastic_train.orchestrator.control_events import RunRestored, control_event
@@ -30,8 +32,8 @@ class SplitCheck:
         self._has_suspects = asyncio.Event()
         self._split_step: int | None = None
         """The highest outer step of this run attempt at which living replicas differed."""
-        self._lost_holders: set[tuple[int, int]] = set()
-        """Slot and incarnation of the replicas whose lost commits have their note."""
+        self._gone_back_at = -math.inf
+        """When a lost sync was last made again. The note of then covers all that were committed before."""
 
     def on_event(self, record: Record) -> None:
         """Apply the next event of the log."""
@@ -68,8 +70,9 @@ class SplitCheck:
         commits, self._suspects = self._suspects[:count], self._suspects[count:]
         if not self._suspects:
             self._has_suspects.clear()
+        for outer_step in sorted({commit.outer_step for commit in commits}):
+            self._note_if_lost(outer_step)
         for commit in commits:
-            self._note_if_lost(sorted([commit, *self._hashes.rivals(commit)]))
             if is_dead(commit.replica, commit.incarnation):
                 continue
             for rival in self._hashes.rivals(commit):
@@ -77,22 +80,20 @@ class SplitCheck:
                     self._report(rival, commit)
                     break
 
-    def _note_if_lost(self, versions: list[LoggedCommit]) -> None:
+    def _note_if_lost(self, outer_step: int) -> None:
         """Say so if a sync of DiLoCo was made again. With averaged gradients that loses no tokens."""
-        run, first = self._run, versions[0]
-        holders = {
-            (commit.replica, commit.incarnation) for commit in versions if commit.anchor_hash == first.anchor_hash
-        }
+        run, is_dead = self._run, self._run.registry_client.membership.is_dead
         schedule = schedule_of(run.config, run.run_attempt.checkpoint)
-        is_new = len(holders) < len(versions) and self._lost_holders.isdisjoint(holders)
-        is_lost = all(run.registry_client.membership.is_dead(*holder) for holder in holders)
-        if is_new and is_lost and run.config.diloco.traits.uses_registry and first.outer_step > schedule.diloco_from:
-            self._lost_holders |= holders
-            text = (
-                f"the run has gone back to step {schedule.start(first.outer_step - 1)} and trains the later steps "
-                f"again: their syncs were lost with replica {first.replica}, as no living replica had them"
-            )
-            run.log.emit("note", text=text)
+        if not run.config.diloco.traits.uses_registry or outer_step <= schedule.diloco_from:
+            return
+        for lost, again in pairwise(self._hashes.versions(outer_step)):
+            if lost[0].t >= self._gone_back_at and all(is_dead(commit.replica, commit.incarnation) for commit in lost):
+                self._gone_back_at = again[0].t
+                text = (
+                    f"the run has gone back to step {schedule.start(outer_step - 1)} and trains the later steps "
+                    f"again: their syncs were lost with replica {lost[0].replica}, as no living replica had them"
+                )
+                run.log.emit("note", text=text)
 
     def _report(self, first: LoggedCommit, second: LoggedCommit) -> None:
         """Log a split, unless it is the last one: these two have not agreed since."""

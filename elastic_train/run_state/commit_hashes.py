@@ -67,6 +67,10 @@ class CommitHashes:
             if anchor_hash != commit.anchor_hash:
                 yield from same
 
+    def versions(self, outer_step: int) -> list[list[LoggedCommit]]:
+        """Return the commits of an outer step by their hash, the earliest hash first."""
+        return sorted(self._steps.get(outer_step, {}).values(), key=lambda same: same[0].t)
+
     def agree(self, slots: set[int], outer_step: int) -> bool:
         """Return whether all these slots have committed one hash at that outer step."""
         return any(slots <= {commit.replica for commit in same} for same in self._steps.get(outer_step, {}).values())

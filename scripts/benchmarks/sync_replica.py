@@ -408,7 +408,6 @@ def _report(rank: int, tokens: int) -> MemberReport:
         step_us=0,
         config_digest=0,
         layout_digest=0,
-        id_base=0,
         loss=math.nan,
         grad_norm=math.nan,
         retired=0,

@@ -15,7 +15,6 @@ REPORT = MemberReport(
     step_us=1,
     config_digest=1,
     layout_digest=1,
-    id_base=0,
     loss=1.0,
     grad_norm=1.0,
     retired=0,

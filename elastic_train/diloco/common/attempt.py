@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 import torch
 
@@ -103,10 +103,11 @@ def exchange_reports(
     assert attempt.quorum is not None
     peer_group.set_members(attempt.quorum.rank, len(attempt.quorum.members))
     numbering.record(attempt.quorum)
-    report = replace(report, id_base=numbering.base)
-    attempt.reports = [MemberReport.from_ints(ints) for ints in peer_group.gather_ints(report.to_ints())]
+    # The base is no part of the report, on which a replica's ranks must agree. Each learns of a restart by itself.
+    rows = peer_group.gather_ints([numbering.base, *report.to_ints()])
+    attempt.reports = [MemberReport.from_ints(row[1:]) for row in rows]
     peer_group.names = tuple(f"{report.slot}.{report.incarnation}" for report in attempt.reports)
-    number = numbering.agree([report.id_base for report in attempt.reports])
+    number = numbering.agree([row[0] for row in rows])
     attempt.statuses = classify(attempt.reports)
     foreign = [
         report.slot

@@ -61,8 +61,6 @@ class MemberReport(IntRecord):
     config_digest: int
     layout_digest: int
     """Hash of the names, shapes and order of the exchanged tensors."""
-    id_base: int = 0
-    """The highest quorum id seen before the Lighthouse's last restart."""
     loss: float = math.nan
     """Mean of the interval; NaN if there is none."""
     grad_norm: float = math.nan

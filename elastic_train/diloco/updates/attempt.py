@@ -140,11 +140,11 @@ class BackgroundAttempt:
         return self._result.result()
 
     def _run(self) -> None:
-        while not (self._request.wait(self._POLL_S) or self._result.cancelled()):
-            pass
-        if not self._result.set_running_or_notify_cancel():
-            return
         try:
+            while not (self._request.wait(self._POLL_S) or self._result.cancelled()):
+                pass
+            if not self._result.set_running_or_notify_cancel():
+                return
             with side_stream(self._device):
                 attempt = self._compute_candidate()
             self._result.set_result(attempt)

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from itertools import chain
 
 from elastic_train import runtime
+from elastic_train.config.derived import MAX_DONORS
 from elastic_train.diloco.common.peers import Peers
 from elastic_train.diloco.engine import SyncListener
 from elastic_train.diloco.frozen import FROZEN
@@ -18,7 +19,7 @@ from elastic_train.diloco.int_record import IntRecord
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.updates.snapshot_publisher import INNER, OUTER
 from elastic_train.futures import in_daemon_thread
-from elastic_train.lighthouse.members import MAX_DONORS, DonorOffer, Member
+from elastic_train.lighthouse.members import DonorOffer, Member
 from elastic_train.peer_ckpt.client import Destination, Fetched, TransferFailed, Unwanted
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.tensors.hashes import combine

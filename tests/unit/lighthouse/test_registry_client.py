@@ -167,6 +167,7 @@ def test_a_valid_request_body_is_accepted(client: RegistryClient, target: str, b
         ("/served", {**GOOD_STATE, "host": None}),
         ("/served", {**GOOD_STATE, "load": True}),
         ("/donors", {**GOOD_REQUEST, "most_donors": 0}),
+        ("/donors", {**GOOD_REQUEST, "most_donors": 9}),
         ("/donors", {**GOOD_REQUEST, "at_least": None}),
         ("/donors", {**GOOD_REQUEST, "at_most": "x"}),
         ("/donors", {**GOOD_REQUEST, "among": 3}),

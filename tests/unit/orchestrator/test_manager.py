@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from elastic_train.config import RunConfig
+from elastic_train.config import DilocoConfig, RunConfig, ValidationConfig
 from elastic_train.events import read_all
 from elastic_train.lifecycle import ReplicaLifecycle, ReplicaState, Trigger
 from elastic_train.lighthouse.members import Member
@@ -20,6 +20,7 @@ from elastic_train.replica.incarnation import TrainResult
 from tests.support.contexts import context_in
 from tests.support.scene import END_S, Scene, SlotScene, play
 from tests.support.waiting import until
+from tests.support.walkthrough import sync
 
 CONFIG = RunConfig()
 PERIODIC = dataclasses.replace(CONFIG, checkpoint=dataclasses.replace(CONFIG.checkpoint, enable=True))
@@ -89,6 +90,29 @@ def test_a_kill_from_the_page_goes_to_the_first_host_of_that_replica_only(tmp_pa
     assert [event["text"] for event in read_all(tmp_path / "events.jsonl")] == [
         "replica 1 is killed, as requested on the sync coordinator's page"
     ]
+
+
+@pytest.mark.parametrize(
+    ("grace_s", "outer_step", "evaluates", "awaited"),
+    [
+        pytest.param(1.0, 2, False, [0.5], id="late"),
+        pytest.param(1.0, 2, True, [0.5, 2.0], id="late, as it evaluates"),
+        pytest.param(1.0, 3, False, [0.5, 2.0], id="in the last sync"),
+        pytest.param(None, 2, False, [0.5, 2.0], id="no window"),
+    ],
+)
+def test_how_long_the_last_write_waits_for_a_replica(tmp_path: Path, grace_s, outer_step, evaluates, awaited) -> None:
+    config = RunConfig(
+        diloco=DilocoConfig(sync_every=20, grace_s=grace_s), validation=ValidationConfig(enable=True, freq=40)
+    )
+    scene = Scene(tmp_path, 3, outer_step, config=config)
+    manager, (finished, other) = OrchestrationManager(scene.run, "run"), scene.slots
+    assert not scene.run.evaluations.is_expected_of(1)
+    scene.run.log.append(sync(1.0, 1, 2, [1], 0.0))
+    if not evaluates:
+        scene.run.log.emit("validated", replica=1, incarnation=0, outer_step=2, inner_step=40, loss=1.0, tokens=8)
+
+    assert [s for s in (0.5, 2.0, config.finish_s) if manager._is_awaited(other, finished, s)] == awaited
 
 
 def test_draining_replica_may_finish_after_the_first_has(tmp_path: Path) -> None:

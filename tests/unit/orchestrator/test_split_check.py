@@ -1,11 +1,13 @@
 """The controller reports living replicas whose commits differ, once for each split."""
 
 import asyncio
+import re
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from elastic_train.config import DilocoConfig, RunConfig
 from elastic_train.lighthouse.members import Membership
 from elastic_train.orchestrator import split_check
 from elastic_train.orchestrator.manager import OrchestrationManager
@@ -32,8 +34,8 @@ class Registry:
 
 
 class SplitScene(Scene):
-    def __init__(self, folder: Path) -> None:
-        super().__init__(folder)
+    def __init__(self, folder: Path, **given: Any) -> None:
+        super().__init__(folder, **given)
         self.registry = vars(self.run)["registry_client"] = Registry()
 
     def follow(self) -> SplitCheck:
@@ -42,9 +44,11 @@ class SplitScene(Scene):
         return check
 
     def commit(self, commits: str) -> None:
-        """Log commits such as `0:2a`: slot, outer step and hash."""
+        """Log commits such as `0:2a`: slot, outer step and hash. They were made in the order of their hashes."""
         for slot, _, step, anchor_hash in map(tuple, commits.split()):
-            self.run.log.append(sync(1.0, int(slot), int(step), [], 0.0) | {"anchor_hash": anchor_hash})
+            self.run.log.append(
+                sync(10.0 * ord(anchor_hash) + int(step), int(slot), int(step), [], 0.0) | {"anchor_hash": anchor_hash}
+            )
 
     @property
     def splits(self) -> list[tuple[int, list[int], list[str]]]:
@@ -83,26 +87,30 @@ def test_each_split_among_the_living_is_logged_once(
 
 
 @pytest.mark.parametrize(
-    ("commits", "dead", "notes"),
+    ("commits", "dead", "settings", "steps"),
     [
-        pytest.param("0:2a 0:3a 1:2b 1:3b", [0], 1, id="two syncs are made again"),
-        pytest.param("1:2b 1:3b 0:2a 0:3a", [0], 1, id="the dead one is merged last"),
-        pytest.param("0:2a 1:2b 1:3b 2:3c", [0, 1], 2, id="twice"),
-        pytest.param("0:2a 1:2a 1:3b", [0], 0, id="a survivor had it"),
-        pytest.param("0:2a 2:2a 1:2b", [0], 0, id="a split"),
+        pytest.param("0:2a 0:3a 1:2b 1:3b", [0], {}, [20], id="two syncs are made again"),
+        pytest.param("0:2b 0:3b 1:2a 2:2a 1:3a", [1, 2], {}, [20], id="the dead are merged last"),
+        pytest.param("0:2a 2:3a 1:2b 1:3b", [0, 2], {}, [20], id="a joiner went on with it"),
+        pytest.param("0:2a 1:2b 1:3b 2:3c", [0, 1], {}, [20, 40], id="twice"),
+        pytest.param("0:2a 1:2b 1:3b 2:2c 2:3c", [0, 1], {}, [20, 20], id="twice to one step"),
+        pytest.param("0:2a 1:2a 1:3b", [0], {}, [], id="a survivor had it"),
+        pytest.param("2:2a 1:2b 0:2a", [0], {}, [], id="a split"),
+        pytest.param("0:2a 1:2b", [0], {"averaging": "gradients"}, [], id="gradients"),
+        pytest.param("0:2a 1:2b", [0], {"engine": "torchft"}, [], id="torchft"),
     ],
 )
 def test_syncs_that_were_lost_with_their_holders_get_one_note(
-    tmp_path: Path, commits: str, dead: list[int], notes: int
+    tmp_path: Path, commits: str, dead: list[int], settings: dict[str, str], steps: list[int]
 ) -> None:
     async def scenario() -> None:
-        scene = SplitScene(tmp_path)
+        scene = SplitScene(tmp_path, config=RunConfig(diloco=DilocoConfig(sync_every=20, **settings)))
         check = scene.follow()
         scene.registry.ended = dict.fromkeys(dead, 0)
         for commit in commits.split():
             scene.commit(commit)
             await check.finish()
-        assert sum("has gone back" in event["text"] for event in scene.events("note")) == notes
+        assert list(map(int, re.findall(r"has gone back to step (\d+)", scene.notes))) == steps
 
     play(scenario)
 
