@@ -81,7 +81,7 @@ def same(a: float, b: float) -> bool:
 def test_a_report_survives_a_round_trip(report: MemberReport) -> None:
     ints = report.to_ints()
 
-    assert len(ints) == 24
+    assert len(ints) == 23
     assert all(type(value) is int and -(2**63) <= value < 2**63 for value in ints)
     back = MemberReport.from_ints(ints)
     for field in dataclasses.fields(MemberReport):
@@ -95,7 +95,7 @@ def test_an_integer_in_a_float_field_travels_as_a_float() -> None:
 
 
 def test_a_report_of_another_length_is_refused() -> None:
-    with pytest.raises(ValueError, match="has 24 integers, not 3"):
+    with pytest.raises(ValueError, match="has 23 integers, not 3"):
         MemberReport.from_ints([1, 2, 3])
 
 
