@@ -21,8 +21,6 @@ IMPORT_WAIT = "PyTorch to be imported"
 """The ``what`` of the wait that is part of every start on a host with a fork server. It is no trouble."""
 LINK_WAIT = "a broken link"
 """The ``what`` of the wait that follows ``link_broken``."""
-MISSED_WINDOW = "kept the others waiting for diloco.grace_s"
-"""Ends the ``error`` of a ``sync_retried`` that the grace window has caused. The late replicas come before it."""
 PREEMPTED = "a process of it was told to end, by SIGTERM"
 ASKED_TO_LEAVE = "it was asked to leave, from outside"
 """The ``error`` of a replica that left in order, on a scheduler's notice or at the user's request. Readers of logs tell
@@ -301,9 +299,16 @@ _SYNC = {
     ),
     "sync_retried": EventType(
         "an attempt at that outer step failed; nothing has changed, and the sync is retried",
-        {"outer_step": "", "attempt": "", "cause": "`comm_error`", "error": "one line", "duration_s": ""},
+        {
+            "outer_step": "",
+            "attempt": "",
+            "cause": "`comm_error`",
+            "error": "one line",
+            "duration_s": "",
+            "late": "if it gave the attempt up for slots that have missed the grace window: those",
+        },
         console=("tries the sync again",),
-        remedy="One after a failure is normal. If one replica's `error` names `diloco.grace_s`, the others have only "
+        remedy="One after a failure is normal. If one replica's event has `late`, the others have only "
         "seen it give up. For many without either, see [`comm_error`](#causes).",
     ),
     "doubt_settled": EventType(

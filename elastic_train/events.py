@@ -357,7 +357,7 @@ _NAMES_BY_CHECK: Mapping[Check, str] = {
     _list_of(_is_count): "pids",
     _is_bytes_by_slot: "donor_bytes",
     _is_slot: "replica",
-    _list_of(_is_slot): "participants donors rank_donors peers",
+    _list_of(_is_slot): "participants donors rank_donors peers late",
     lambda value: _integer(1, REPLICA_LIMIT)(value) or _list_of(_is_slot)(value): "replicas",
     lambda value: isinstance(value, bool): "standby out_of_memory resumable cached",
     _is_text: "event name run_dir text address cause signal error path request kind status from to traceback stacks "

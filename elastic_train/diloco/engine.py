@@ -340,8 +340,8 @@ class SyncListener(Protocol):
     def on_wait_ended(self) -> None:
         """Report the end of a wait, if there was one. Any thread may call this."""
 
-    def on_retry(self, outer_step: int, attempt: int, cause: str, duration_s: float) -> None:
-        """Report that an attempt at ``outer_step`` failed and is retried."""
+    def on_retry(self, outer_step: int, attempt: int, cause: str, duration_s: float, late: Sequence[int]) -> None:
+        """Report that an attempt at ``outer_step`` failed, or was given up for the ``late`` slots, and is retried."""
 
     def on_doubt_resolved(self, outer_step: int, outcome: str, duration_s: float) -> None:
         """Report how an attempt has ended on which the replica had to ask the registry again."""

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import PurePath
 
-from elastic_train.event_types import IMPORT_WAIT, LINK_WAIT, MISSED_WINDOW, PREEMPTED
+from elastic_train.event_types import IMPORT_WAIT, LINK_WAIT, PREEMPTED
 from elastic_train.events import Record
 from elastic_train.observe import headline, vocabulary
 from elastic_train.observe.terminal import printable
@@ -488,8 +488,8 @@ def _control(event: Record, run_state: RunState) -> str:
 
 
 def _sync_retried(event: Record, run_state: RunState) -> str:
-    error = event.get("error", "")
-    reason = error.rpartition(": ")[2] if error.endswith(MISSED_WINDOW) else cause(event["cause"])
+    late = event.get("late")
+    reason = f"{slots(late)} kept the others waiting for diloco.grace_s" if late else cause(event["cause"])
     return f"replica {event['replica']} tries the sync again after try {event['attempt']}: {reason}"
 
 

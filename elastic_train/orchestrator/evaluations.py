@@ -114,7 +114,8 @@ class EvaluationLedger:
 
     def is_expected_of(self, slot: int) -> bool:
         """Return whether that slot has the turn or a request for an evaluation."""
-        return slot == self._asked_slot or slot in self._turns.values()
+        is_asked = slot == self._asked_slot and max(self._lost, default=0) > self._newest
+        return is_asked or slot in self._turns.values()
 
     def take_request(self) -> EvaluationRequest | None:
         """Return the next request, and count it as sent; None if there is nothing to ask now."""

@@ -102,9 +102,9 @@ class SyncEvents:
     def on_failed(self, sync: Sync) -> None:
         """Log a failed sync of the torchft engine, which retries after the next interval."""
         self._failures += 1
-        self.on_retry(sync.outer_step + 1, self._failures, str(sync.cause), sync.wait_s + sync.reduce_s)
+        self.on_retry(sync.outer_step + 1, self._failures, str(sync.cause), sync.wait_s + sync.reduce_s, late=())
 
-    def on_retry(self, outer_step: int, attempt: int, cause: str, duration_s: float) -> None:
+    def on_retry(self, outer_step: int, attempt: int, cause: str, duration_s: float, late: Sequence[int]) -> None:
         """Log that an attempt at ``outer_step`` failed and is retried."""
         self.emit(
             "sync_retried",
@@ -113,6 +113,7 @@ class SyncEvents:
             cause="comm_error",
             error=first_line(cause),
             duration_s=round(duration_s, 4),
+            late=list(late) or None,
         )
 
     def on_doubt_resolved(self, outer_step: int, outcome: str, duration_s: float) -> None:

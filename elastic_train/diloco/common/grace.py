@@ -7,8 +7,7 @@ from collections.abc import Callable
 
 from elastic_train import runtime
 from elastic_train.diloco.common.peer_collectives import PeerGroup
-from elastic_train.diloco.common.quorum import QuorumRequest, name_replicas
-from elastic_train.event_types import MISSED_WINDOW
+from elastic_train.diloco.common.quorum import Quorum, QuorumRequest, name_replicas
 
 _REPORTS_PER_WINDOW = 4
 
@@ -36,9 +35,16 @@ class GraceTimer:
         self._peer_group = peer_group
         self._awaits_verdict = awaits_verdict
         self._report = report
+        self._given_up: tuple[Quorum | None, list[int]] = None, []
         self._closed = runtime.Event()
         if grace_s is not None:
             runtime.Thread(target=self._run, args=(grace_s,), name="grace window", daemon=True).start()
+
+    @property
+    def late(self) -> list[int]:
+        """The slots for which it has given the present quorum up."""
+        quorum, slots = self._given_up
+        return slots if quorum is self._request.quorum else []
 
     def close(self) -> None:
         self._closed.set()
@@ -54,7 +60,8 @@ class GraceTimer:
             if quorum is None or quorum is not request.quorum or self._waited_s() < grace_s:
                 continue
             if slots := [member.slot for member in quorum.members if member.slot in late]:
-                request.give_up(f"{name_replicas(slots)} {MISSED_WINDOW}")
+                self._given_up = quorum, slots
+                request.give_up(f"{name_replicas(slots)} kept the others waiting for diloco.grace_s")
 
     def _waited_s(self) -> float:
         """Return the time since the last progress. A failed attempt is none, so a hang costs only one window."""

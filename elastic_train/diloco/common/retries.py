@@ -26,7 +26,8 @@ class Retries:
             duration_s: None: the failure is no fault, and is not logged.
         """
         if duration_s is not None:
-            self._connections.sync_events.on_retry(outer_step + 1, self.failures + 1, cause, duration_s)
+            late = self._connections.grace.late
+            self._connections.sync_events.on_retry(outer_step + 1, self.failures + 1, cause, duration_s, late)
         if self._count(self._tolerated(members)):
             raise SyncFailed(f"{self.failures} tries at sync {outer_step + 1} failed, the last: {cause}")
         # This raises if the replica must leave. The wait for a quorum checks that too, but there may be no wait:

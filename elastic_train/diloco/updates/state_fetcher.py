@@ -28,7 +28,6 @@ logger = logging.getLogger(__name__)
 
 _POLL_S = 0.2
 _NO_DONOR = -1
-"""Fills an offer up, as a broadcast has a fixed length."""
 
 
 @dataclass(frozen=True)
@@ -81,17 +80,11 @@ class StateFetcher:
         Failed donors are retried only after all others.
         """
         self._on_wait()
-        ints: list[int] = []
-        if self._replica_group.rank == 0:
-            if (offer := self._peers.find_donors(at_least, among, self._failed)) is not None:
-                ints = [offer.outer_step, offer.state_hash, *chain(*offer.donors)]
-            else:
-                self._failed.clear()
-                self._hurry.wait(_POLL_S)
-        ints += [_NO_DONOR] * (2 + 2 * MAX_DONORS - len(ints))
-        outer_step, state_hash, *ints = self._replica_group.broadcast(ints).wait()
-        donors = tuple(Member(*ints[at : at + 2]) for at in range(0, len(ints), 2) if ints[at] != _NO_DONOR)
-        return DonorOffer(outer_step, state_hash, donors) if donors else None
+        offer = None
+        if self._replica_group.rank == 0 and (offer := self._peers.find_donors(at_least, among, self._failed)) is None:
+            self._failed.clear()
+            self._hurry.wait(_POLL_S)
+        return unpack_offer(self._replica_group.broadcast(pack_offer(offer)).wait())
 
     def fetch(
         self,
@@ -156,3 +149,16 @@ class StateFetcher:
         elif not any(rank.is_outdated for rank in ranks):
             self._failed.update(offer.donors)
         return None
+
+
+def pack_offer(offer: DonorOffer | None) -> list[int]:
+    """Return as many integers for any offer as for none, since a broadcast has a fixed length."""
+    ints = [] if offer is None else [offer.outer_step, offer.state_hash, *chain(*offer.donors)]
+    return ints + [_NO_DONOR] * (2 + 2 * MAX_DONORS - len(ints))
+
+
+def unpack_offer(ints: Sequence[int]) -> DonorOffer | None:
+    outer_step, state_hash, *pairs = ints
+    members = map(Member, pairs[::2], pairs[1::2])
+    donors = tuple(member for member in members if member.slot != _NO_DONOR)
+    return DonorOffer(outer_step, state_hash, donors) if donors else None

@@ -2,7 +2,6 @@
 
 import pytest
 
-from elastic_train.event_types import MISSED_WINDOW
 from elastic_train.observe import messages
 from elastic_train.run_state.state import RunState
 from tests.support import walkthrough
@@ -73,7 +72,7 @@ def test_amounts_are_readable(count: int, text: str) -> None:
         ),
         (
             "sync_retried",
-            {"attempt": 1, "cause": "comm_error", "error": f"all-reduce of rank 0 of 3: replica 1 {MISSED_WINDOW}"},
+            {"attempt": 1, "cause": "comm_error", "error": "one line", "late": [1]},
             "replica 2 tries the sync again after try 1: replica 1 kept the others waiting for diloco.grace_s",
         ),
         (

@@ -78,6 +78,15 @@ def test_a_lost_evaluation_is_asked_of_one_replica_that_has_the_model(story: str
     assert apply_story(ledger, "0 validated 2").drop_superseded() == {}
 
 
+@pytest.mark.parametrize("made_up", ["0 validated 2", "0 commit 3, 0 validated 3"])
+def test_nothing_more_is_expected_of_a_replica_that_has_made_an_evaluation_up(made_up: str) -> None:
+    ledger = apply_story(EvaluationLedger(CONFIG), "0 commit 2, 2 commit 2, 1 died")
+    assert ledger.take_request() == (0, 2)
+    assert [slot for slot in range(3) if ledger.is_expected_of(slot)] == [0]
+
+    assert not apply_story(ledger, made_up).is_expected_of(0)
+
+
 def test_third_replica_is_asked_if_the_second_dies_and_a_later_evaluation_may_substitute() -> None:
     ledger = apply_story(EvaluationLedger(CONFIG), "0 commit 2, 1 died, 1 healed 2")
     assert ledger.take_request() == (0, 2)

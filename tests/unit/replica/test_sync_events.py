@@ -85,7 +85,7 @@ WRITTEN: dict[str, tuple[Act, list[dict[str, Any]]]] = {
         ],
     ),
     "retried": (
-        lambda sync_events: sync_events.on_retry(5, 2, "a peer is gone", 0.77777),
+        lambda sync_events: sync_events.on_retry(5, 2, "a peer is gone", 0.77777, [2]),
         [
             {
                 "event": "sync_retried",
@@ -94,6 +94,7 @@ WRITTEN: dict[str, tuple[Act, list[dict[str, Any]]]] = {
                 "cause": "comm_error",
                 "error": "a peer is gone",
                 "duration_s": 0.7778,
+                "late": [2],
             }
         ],
     ),

@@ -91,6 +91,9 @@ def test_a_rank_gives_up_for_late_members_once_its_own_window_is_over(rank):
     assert rank.reasons == []
     rank.run(1)
     assert rank.reasons == ["replicas 1, 2 kept the others waiting for diloco.grace_s"]
+    assert rank.timer.late == [1, 2]
+    rank.request.quorum = Quorum(key=2, number=2, members=QUORUM.members, rank=0)
+    assert rank.timer.late == []
 
 
 @pytest.mark.parametrize("quorum", [None, QUORUM], ids=["no quorum", "a quorum without it"])

@@ -20,7 +20,7 @@ class Rank:
         self.peers = SimpleNamespace(is_dead=lambda slot, incarnation: slot in dead)
         self.request, self.replica_group = SimpleNamespace(quorum=None), replica_group or Alone()
         self.sync_events, self.hooks = RecordedEvents(), RecordedEvents()
-        self.probed, self.is_cut_off = [], False
+        self.probed, self.is_cut_off, self.grace = [], False, SimpleNamespace(late=[3])
         self.retries = Retries(self, self.hooks)
 
     def sit_out_if_cut_off(self, suspects):
@@ -72,7 +72,7 @@ def test_only_a_fault_is_logged_but_every_failure_lets_the_replica_leave():
     rank = Rank()
     rank.retries.count(4, [OWN], "no fault", None)
     rank.fail_with(OWN)
-    assert rank.sync_events.calls == [("on_retry", 5, 2, "a cause", 1.5)]
+    assert rank.sync_events.calls == [("on_retry", 5, 2, "a cause", 1.5, [3])]
     assert rank.hooks.calls == [("on_quorum_wait",)] * 2
 
 

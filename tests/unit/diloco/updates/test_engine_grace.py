@@ -82,7 +82,9 @@ def test_one_of_two_replicas_commits_alone_if_the_other_hangs_after_its_request(
         committed, caught_up = run.each(sync)
 
         assert (committed.kind, committed.participants) == (SyncKind.COMMITTED, (0,))
-        assert "replica 1 kept the others waiting for diloco.grace_s" in sound.sync_events.of("on_retry")[0][3]
+        _, _, _, cause, _, late = sound.sync_events.of("on_retry")[0]
+        assert "replica 1 kept the others waiting for diloco.grace_s" in cause
+        assert late == [1]
         assert (caught_up.kind, caught_up.carried) == (SyncKind.CAUGHT_UP, 2 * hanging.tokens)
 
 
