@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import itertools
+import json
 import multiprocessing
 import os
 import random
@@ -98,8 +99,15 @@ def run_stand_ins(
     # All stand-ins get the same pushes. Parsing each copy would delay the answers behind them by seconds.
     parse_once = lru_cache(_PARSED_LINES)(parse_json)
     patch(f"{LinkEnd.__module__}.parse_json", lambda line: parse_once(bytes(line))).start()
+    # So would torchft's client, which parses the data of every member for every stand-in: a million times in a sync.
+    patch("json.loads", _parse_texts_once(json.loads)).start()
     results.send(_Crowd(config, listening, tunnel, token, tls, ranks).measure(syncs, interval_s, slowest_probe_s))
     threading.Event().wait()
+
+
+def _parse_texts_once(loads: Callable[..., Any]) -> Callable[..., Any]:
+    cached = lru_cache(_PARSED_LINES)(loads)
+    return lambda text, **options: loads(text, **options) if options or not isinstance(text, str) else cached(text)
 
 
 def _serve(config: RunConfig, token: str, tls: Tls) -> Listening:
