@@ -305,7 +305,7 @@ _SYNC = {
             "cause": "`comm_error`",
             "error": "one line",
             "duration_s": "",
-            "late": "if it gave the attempt up for slots that have missed the grace window: those",
+            "late": "slots that have missed the grace window, if that ended the attempt",
         },
         console=("tries the sync again",),
         remedy="One after a failure is normal. If one replica's event has `late`, the others have only "

@@ -65,8 +65,8 @@ class OrchestratorConfig:
 
     finish_timeout_s: Positive = 60.0
     """Timeout for the other replicas once the first has finished training. With validation.enable,
-    recovery.evaluate_hang_timeout_s is added, as one of them may still be evaluating. Any other that has missed the
-    last sync gets at most diloco.grace_s, if that is set."""
+    recovery.evaluate_hang_timeout_s is added, as one of them may still be evaluating. A replica that has missed the
+    last sync and has no evaluation to make gets at most diloco.grace_s, if that is set."""
 
     advertise_host: str = ""
     """Address at which other hosts reach this machine. Empty: loopback if all replicas are local; with ssh the address

@@ -190,10 +190,10 @@ class OrchestrationManager:
         return RunResult(status="failed", cause="exception", reason="no replica could write the last state")
 
     def _is_awaited(self, slot: ReplicaSlot, finished: ReplicaSlot, waited_s: float) -> bool:
-        """Return whether the last write waits for a slot. With a grace window, a late one need only evaluate."""
+        """Return whether the last write waits for a slot. One that it needs for nothing gets only the grace window."""
         config = self._run.config
-        is_needless = slot.outer_step < finished.outer_step and not self._run.evaluations.is_expected_of(slot.slot)
-        is_late = is_needless and waited_s >= (config.diloco.grace_s or math.inf)
+        is_needed = slot.outer_step >= finished.outer_step or self._run.evaluations.is_expected_of(slot.slot)
+        is_late = not is_needed and waited_s >= (config.diloco.grace_s or math.inf)
         return slot.state in _IN_THE_RUN and waited_s < config.finish_s and not is_late
 
     async def _finish_writes(self) -> None:

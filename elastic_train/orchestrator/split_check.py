@@ -32,7 +32,7 @@ class SplitCheck:
         self._has_suspects = asyncio.Event()
         self._split_step: int | None = None
         """The highest outer step of this run attempt at which living replicas differed."""
-        self._gone_back_at = -math.inf
+        self._made_again_at = -math.inf
         """When a lost sync was last made again. The note of then covers all that were committed before."""
 
     def on_event(self, record: Record) -> None:
@@ -87,8 +87,8 @@ class SplitCheck:
         if not run.config.diloco.traits.uses_registry or outer_step <= schedule.diloco_from:
             return
         for lost, again in pairwise(self._hashes.versions(outer_step)):
-            if lost[0].t >= self._gone_back_at and all(is_dead(commit.replica, commit.incarnation) for commit in lost):
-                self._gone_back_at = again[0].t
+            if lost[0].t >= self._made_again_at and all(is_dead(commit.replica, commit.incarnation) for commit in lost):
+                self._made_again_at = again[0].t
                 text = (
                     f"the run has gone back to step {schedule.start(outer_step - 1)} and trains the later steps "
                     f"again: their syncs were lost with replica {lost[0].replica}, as no living replica had them"

@@ -70,7 +70,7 @@ class HeldCommit:
             return epoch == self.epoch
 
     def return_to(self, commit: CommitId | None) -> None:
-        """Go back to a commit that it has held, or to no state. Each is in the log for as long as a later one is."""
+        """Go back to an ancestor of its commit, or to no state. An ancestor is in the log while a later commit is."""
         self.commit = commit
         self._report()
 

@@ -26,8 +26,7 @@ class Retries:
             duration_s: None: the failure is no fault, and is not logged.
         """
         if duration_s is not None:
-            late = self._connections.grace.late
-            self._connections.sync_events.on_retry(outer_step + 1, self.failures + 1, cause, duration_s, late)
+            self._connections.sync_events.on_retry(outer_step + 1, self.failures + 1, cause, duration_s, self._late())
         if self._count(self._tolerated(members)):
             raise SyncFailed(f"{self.failures} tries at sync {outer_step + 1} failed, the last: {cause}")
         # This raises if the replica must leave. The wait for a quorum checks that too, but there may be no wait:
@@ -43,6 +42,12 @@ class Retries:
             text = f"{self.failures} syncs failed while this replica rejoined, the last: {cause}"
             self._connections.sync_events.note(text)
             raise SyncFailed(text)
+
+    def _late(self) -> list[int]:
+        """Return the slots for which a rank has given up. If one rank of a peer hangs, only the same rank here does."""
+        late = self._connections.grace.late
+        firsts = self._connections.replica_group.gather_int(min(late, default=-1))
+        return sorted({*late, *firsts} - {-1})
 
     def _count(self, tolerated: int) -> bool:
         """Return whether the replica must give up."""

@@ -60,6 +60,13 @@ def test_all_ranks_give_up_with_rank_0():
     assert on_each_rank(2, lambda rank: ranks[rank].tolerated([Member(1, 0)])) == [5, 5]
 
 
+def test_rank_0_names_a_late_replica_for_which_only_another_rank_has_given_up():
+    ranks = [Rank(replica_group=group) for group in together(2)]
+    ranks[0].grace.late = []
+    on_each_rank(2, lambda rank: ranks[rank].fail_with(OWN))
+    assert ranks[0].sync_events.calls == [("on_retry", 5, 1, "a cause", 1.5, [3])]
+
+
 def test_the_last_failure_names_the_sync_and_its_cause():
     rank = Rank()
     for _ in range(MAX_RETRIES):

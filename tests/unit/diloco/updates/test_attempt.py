@@ -592,6 +592,14 @@ def test_a_fatal_error_of_a_background_attempt_is_raised_in_the_main_thread(erro
     assert raised.value is error
 
 
+def test_an_error_in_the_wait_for_the_quorum_is_raised_in_the_main_thread() -> None:
+    quorum_request = FakeRequest()
+    quorum_request.wait = lambda timeout_s: 1 / 0
+
+    with pytest.raises(ZeroDivisionError):
+        BackgroundAttempt(quorum_request, CountingGroup(), AttemptResult, CPU).wait(lambda: None)
+
+
 def test_a_background_attempt_raises_on_an_incompatible_replica() -> None:
     with members(2) as joined:
         world = World(joined, {1: {"layout_digest": 2}})
