@@ -8,7 +8,7 @@ from scripts.explore.world import simulator
 from tests.support.explorer import SEEDS_OF_CI
 
 CAUGHT_BY = {
-    "any_parent_commits": ("one_model", 115),
+    "any_parent_commits": ("one_model", 1361),
     "one_vote_commits": ("one_model", 19),
     "different_candidates_pass": ("one_model", 19),
     "any_copy_is_confirmed": ("one_model", 38),
@@ -20,7 +20,7 @@ CAUGHT_BY = {
     "old_answers_count": ("one_model", 109),
     "incomplete_replica_votes_yes": ("no_crash", 20),
     "the_window_needs_a_majority": ("progress", 4),
-    "the_window_ends_no_attempt": ("progress", 243),
+    "the_window_ends_no_attempt": ("progress", 59),
     "no_replica_sits_out": ("progress", 497),
     "bad_update_takes_part": ("no_bad_update", 15),
     "behind_takes_part": ("progress", 1214),
@@ -32,7 +32,7 @@ CAUGHT_BY = {
     "catch_up_drops_local_updates": ("each_sample_once", 2),
     "catch_up_carries_one_fragment": ("each_sample_once", 65),
     "joiner_skips_missed_steps": ("as_without_faults", 45),
-    "joiner_lacks_the_moments": ("as_without_faults", 7),
+    "joiner_lacks_the_moments": ("as_without_faults", 14),
     "lighthouse_wait_ignores_drains": ("progress", 1531),
     "commit_wait_ignores_drains": ("waits_end", 1),
     "heal_trusts_its_frozen_weights": ("one_model", 116),
