@@ -90,11 +90,11 @@ class Rates:
 
 
 MEASURED = Rates(
-    pseudo_gradient=1.58,
-    gloo=3.59,
-    codecs={"none": 0.0, "bf16": 2.23, "int8": 2.89, "int4": 3.47},
-    outer_step=2.95,
-    new_parameters=1.25,
+    pseudo_gradient=1.59,
+    gloo=3.64,
+    codecs={"none": 0.0, "bf16": 2.47, "int8": 3.44, "int4": 3.83},
+    outer_step=3.22,
+    new_parameters=1.24,
 )
 """The ``rates`` of the benchmark ``sync`` in docs/measurements.json, which names the processor."""
 MEASURED_GRADIENTS = replace(MEASURED, outer_step=0.0)

@@ -95,8 +95,8 @@ def test_without_overlap_the_whole_exchange_adds_to_a_step():
 
 
 def test_gloo_limits_a_fast_link():
-    # 3.59 ns for every 4 of 7 bytes, over 4 connections.
-    assert gradient_cost(config(diloco__backend="gloo")).whole_s(3200) == pytest.approx(SHARD * 3.59e-9 * 7 / 4 / 4)
+    # 3.64 ns for every 4 of 7 bytes, over 4 connections.
+    assert gradient_cost(config(diloco__backend="gloo")).whole_s(3200) == pytest.approx(SHARD * 3.64e-9 * 7 / 4 / 4)
 
 
 def test_the_deciding_link_is_where_gradients_keep_four_fifths_of_the_speed():
