@@ -128,6 +128,7 @@ def test_with_a_grace_window_one_of_two_replicas_commits_the_first_sync_in_which
     first = run.wait_for_event("sync_committed", END_S)
     assert (first["outer_step"], first["participants"]) == (1, [0])
     (retried,) = named(run, "sync_retried")
+    assert "replica 1 kept the others waiting for diloco.grace_s" in retried["error"]
     assert retried["late"] == [1]
 
     wake(run, replica=1)
