@@ -204,3 +204,12 @@ class _CpuModule(ModuleType):
 def host_memory() -> int:
     """Return the whole machine's memory in bytes. Unlike a container's limit, it cannot be raised during a run."""
     return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+
+
+def choose_cpu_kernels() -> None:
+    """Have MKL choose its kernels for ``sqrt``, ``cos`` and the like, on one thread.
+
+    It does so in the first such call of a process. If several threads share that call, one may get a kernel with errors
+    of 1e-4, and replicas that must compute the same bits would differ.
+    """
+    torch.ones(1).sqrt()

@@ -4,6 +4,7 @@ import contextlib
 import gc
 import os
 import signal
+import sys
 import threading
 import time
 import uuid
@@ -82,6 +83,14 @@ def pytest_runtest_protocol() -> Generator[None, object, object]:
                 signal.signal(number, handler)
                 stack.callback(signal.signal, number, signal.SIG_IGN)
         return (yield)
+
+
+def pytest_collection_finish() -> None:
+    """Tests compare results bit for bit. Those that need no torch do not wait for its import."""
+    if "torch" in sys.modules:
+        from elastic_train.device import choose_cpu_kernels
+
+        choose_cpu_kernels()
 
 
 def pytest_sessionfinish() -> None:

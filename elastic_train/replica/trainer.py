@@ -23,6 +23,7 @@ from elastic_train.config.model.schema import is_wrapped, model_title
 from elastic_train.data.loader import Batch
 from elastic_train.data.sample_log import SampleLog
 from elastic_train.data.sources import DataError
+from elastic_train.device import choose_cpu_kernels
 from elastic_train.diloco.engine import OuterSync
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.events import EventWriter
@@ -79,6 +80,7 @@ class ElasticTrainer(PaddingTrainer):
         if not self._memory_need.wait(lambda: torch.cuda.mem_get_info(int(os.environ["LOCAL_RANK"]))[0]):
             events.emit("note", text=f"the accelerator's memory is still in use after {FREE_WITHIN_S:g} s; going on")
         set_environment(incarnation)
+        choose_cpu_kernels()
         archive.use(incarnation.code)
         # A donor, a checkpoint or a file will replace the initial weights.
         has_weights = incarnation.joining or incarnation.resume or config.checkpoint.initial_load_path
