@@ -3,8 +3,8 @@
 It is only a timer. Any quorum may try to commit (``commit_log``), so a wrong verdict here costs time and nothing else.
 
 A rank that waits for its peers says so several times in a window (``diloco/common/grace.py``): for a quorum, in a
-collective, or for the votes. Once half of the replicas with the head have waited for a whole window, the replicas
-that have not waited at all in that time are late. So a slow collective, in which all wait, makes none late.
+collective, for the votes, or for a probe. Once half of the replicas with the head have waited for a whole window, the
+replicas that have not waited at all in that time are late. So a slow collective, in which all wait, makes none late.
 """
 
 from __future__ import annotations

@@ -145,6 +145,8 @@ class WaitReport(NamedTuple):
     member: Member
     rank: Count
     waited_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] | None
+    quorum: Count | None = None
+    """The key of the quorum in which it waits, if it has one yet."""
 
 
 class LinkReport(NamedTuple):

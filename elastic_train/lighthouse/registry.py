@@ -81,7 +81,8 @@ class Registry:
         self._late_slots: set[int] = set()
         self._late_until = -math.inf
         self._missing: dict[int, set[int]] = {}
-        """By the keys of the last quorums."""
+        """By the keys of the last quorums, as is the next."""
+        self._late_in: dict[int, set[int]] = {}
         self._links = BrokenLinks()
         self._donors = Donors()
         self._lock = runtime.Lock()
@@ -133,7 +134,11 @@ class Registry:
             self._log.report(holding)
 
     def record_wait(self, report: WaitReport) -> set[int]:
-        """Record that a rank waits for its peers. Return the slots that are late, once its own window is over."""
+        """Record that a rank waits for its peers. Return the slots that are late, once its own window is over.
+
+        A slot that was late in a quorum stays so there. A member may have given that quorum up, and during a set-up no
+        closed connection tells the others.
+        """
         if self._window is None:
             return set()
         with self._lock:
@@ -144,7 +149,11 @@ class Registry:
             if (now := self._clock.monotonic()) >= self._late_until:
                 self._late_slots = self._late(self._awaited())
                 self._late_until = now + self._window.ranks // _RANKS_PER_PAUSE * _PAUSE_S
-            return self._late_slots
+            if report.quorum is None:
+                return self._late_slots
+            if late := self._late_slots | self._late_in.get(report.quorum, set()):
+                self._late_in = _with_quorum(self._late_in, report.quorum, late)
+            return late
 
     def awaited(self) -> list[Member]:
         """Return the replicas for which a quorum must wait. The Lighthouse's timeout is the last part of a window."""
@@ -165,8 +174,13 @@ class Registry:
                 if absent and self._heartbeat_timeout_s is not None:
                     expected = {member.slot for member in self._awaited(with_askers=False)}
                     missing |= (absent & expected) - self._late(self._awaited(), self._heartbeat_timeout_s)
-                self._missing = dict([*self._missing.items(), (proposal.key, missing)][-_KEPT_QUORUMS:])
+                self._missing = _with_quorum(self._missing, proposal.key, missing)
             return self._missing[proposal.key]
+
+    def holders(self) -> set[int]:
+        """Return the slots that hold the head; none while that is not known."""
+        with self._lock:
+            return {member.slot for member in self._log.holders}
 
     def record_links(self, report: LinkReport) -> None:
         """Record which peers a rank cannot reach."""
@@ -315,6 +329,8 @@ class RegistryServer:
                 return registry.confirm(parse(Holding, body))
             case "/holding":
                 registry.record_holding(parse(Holding, body))
+            case "/holders":
+                return _slots(registry.holders())
             case "/waiting":
                 return _slots(registry.record_wait(parse(WaitReport, body)))
             case "/links":
@@ -335,6 +351,11 @@ class RegistryServer:
             case _:
                 raise ValueError(f"there is no {target!a:.80}")
         return None
+
+
+def _with_quorum(slots_by_key: dict[int, set[int]], key: int, slots: set[int]) -> dict[int, set[int]]:
+    """Return the table with that entry, and without the oldest if it is full."""
+    return dict(list((slots_by_key | {key: slots}).items())[-_KEPT_QUORUMS:])
 
 
 def _slots(slots: set[int]) -> dict[str, Any]:

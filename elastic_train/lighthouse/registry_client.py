@@ -131,6 +131,10 @@ class RegistryClient:
         """Report that a rank waits for its peers, and return the slots that are late."""
         return self._request_slots("/waiting", report._asdict()) or ()
 
+    def fetch_holders(self) -> tuple[int, ...]:
+        """Return the slots that hold the head; none if the registry does not know them yet, or does not answer."""
+        return self._request_slots("/holders", {}) or ()
+
     def report_links(self, report: LinkReport) -> bool:
         """Report which peers a rank cannot reach. Return False if the request failed."""
         return self._try_request("/links", report._asdict(), timeout_s=_POLL_TIMEOUT_S)

@@ -77,7 +77,8 @@ def spare_orphans_if_needed(
     The log alone cannot show that it is safe. Say the last event of replica 1 names outer step 7. It may have committed
     outer step 8 since, and the event was lost with its actor. A checkpoint of outer step 7 then saves too little, and
     so does a joiner that has loaded outer step 7. Only one of ``RunAttempt.members`` can have that commit too, so one
-    of those must train on, and must not be behind.
+    of those must train on, and must not be behind. And the commit may have gone ahead without a member that was late
+    or cut off, which only the registry knows.
 
     Args:
         cause: of the loss.
@@ -93,17 +94,22 @@ def spare_orphans_if_needed(
     expect_orphans(isolated_at if is_cut_off else None)
     run_attempt.leaving.add(holder.slot)
 
-    def is_safe() -> bool:
-        staying_members = run_attempt.holders & run_attempt.members - run_attempt.leaving
-        return max(map(run_attempt.outer_step_of, staying_members), default=-1) >= outer_step
+    def staying_members() -> set[int]:
+        staying = run_attempt.holders & run_attempt.members - run_attempt.leaving
+        return {slot for slot in staying if run_attempt.outer_step_of(slot) >= outer_step}
+
+    async def is_safe() -> bool:
+        if not (staying_members() and run.config.diloco.traits.uses_registry):
+            return bool(staying_members())
+        return not staying_members().isdisjoint(await asyncio.to_thread(run.registry_client.fetch_holders))
 
     async def wait_until_safe() -> None:
-        while not is_safe():
+        while not await is_safe():
             await asyncio.sleep(_POLL_S)
 
     async def spare() -> None:
         await asyncio.sleep(_PEERS_S if is_cut_off else 0.0)
-        if not is_safe():
+        if not await is_safe():
             if orphan_surviving_ranks():
                 expect_orphans()
             await first_of(wait_until_safe(), wait_for_orphan_writes(run, run_attempt))

@@ -71,6 +71,7 @@ class Connections:
         self.frozen = frozen or FrozenParameters()
         self.numbering = QuorumNumbering(settings.quorums_before, lambda: held.registry.state.quorums_before)
         self.is_member = False
+        self._probing: runtime.Future[None] | None = None
         self._hooks = hooks
         registry, member, rank = held.registry, settings.member, replica_group.rank
         self.peers = Peers(
@@ -92,8 +93,8 @@ class Connections:
             config.grace_s,
             request,
             self.peer_group,
-            awaits_verdict=lambda: self.committer.is_waiting,
-            report=lambda waited_s: registry.report_wait(WaitReport(member, rank, waited_s)),
+            waits_elsewhere=lambda: self.committer.is_waiting or not (self._probing is None or self._probing.done()),
+            report=lambda waited_s, quorum: registry.report_wait(WaitReport(member, rank, waited_s, quorum)),
         )
         self._link_probe = LinkProbe(
             lambda slot: self.peers.reaches(slot, config.connect_timeout_s / 2),
@@ -135,7 +136,7 @@ class Connections:
 
     def sit_out_if_cut_off(self, suspects: Collection[int]) -> bool:
         """Probe the links to these slots. If the run goes on without this replica, wait for them, and return True."""
-        probing = in_daemon_thread(self._link_probe.probe, set(suspects) - {self.settings.slot})
+        probing = self._probing = in_daemon_thread(self._link_probe.probe, set(suspects) - {self.settings.slot})
         while not self.replica_group.all(bool(runtime.wait([probing], _POLL_S).done)):
             self._hooks.on_quorum_wait()
         if has_waited := self._wait_while_cut_off():

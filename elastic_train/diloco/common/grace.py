@@ -21,19 +21,20 @@ class GraceTimer:
         request: QuorumRequest,
         peer_group: PeerGroup,
         *,
-        awaits_verdict: Callable[[], bool],
-        report: Callable[[float | None], tuple[int, ...]],
+        waits_elsewhere: Callable[[], bool],
+        report: Callable[[float | None, int | None], tuple[int, ...]],
     ) -> None:
         """
         Args:
             grace_s: None: it does nothing.
-            report: sends ``WaitReport.waited_s``, and returns the slots that are late.
+            waits_elsewhere: whether the rank waits for the votes, or for the peers that it probes.
+            report: sends ``WaitReport.waited_s`` and ``WaitReport.quorum``, and returns the slots that are late.
         """
         self.expects_peers_at = math.inf
         """The monotonic time from which a wait counts. The engine sets it while the trainer's thread is in a sync."""
         self._request = request
         self._peer_group = peer_group
-        self._awaits_verdict = awaits_verdict
+        self._waits_elsewhere = waits_elsewhere
         self._report = report
         self._given_up: tuple[Quorum | None, list[int]] = None, []
         self._closed = runtime.Event()
@@ -53,10 +54,10 @@ class GraceTimer:
         request, period_s = self._request, grace_s / _REPORTS_PER_WINDOW
         while not self._closed.wait(min(period_s, left_s) if (left_s := grace_s - self._waited_s()) > 0 else period_s):
             # A thread that hangs anywhere else waits for no peer, so its replica falls silent.
-            if not (request.awaits_peers or self._peer_group.is_busy or self._awaits_verdict()):
+            if not (request.awaits_peers or self._peer_group.is_busy or self._waits_elsewhere()):
                 continue
             quorum, waited_s = request.quorum, self._waited_s()
-            late = self._report(waited_s if waited_s >= 0 else None)
+            late = self._report(waited_s if waited_s >= 0 else None, quorum and quorum.key)
             if quorum is None or quorum is not request.quorum or self._waited_s() < grace_s:
                 continue
             if slots := [member.slot for member in quorum.members if member.slot in late]:

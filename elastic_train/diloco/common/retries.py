@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Collection
 
 from elastic_train.diloco.common.connections import Connections
@@ -45,9 +46,8 @@ class Retries:
 
     def _late(self) -> list[int]:
         """Return the slots for which a rank has given up. If one rank of a peer hangs, only the same rank here does."""
-        late = self._connections.grace.late
-        firsts = self._connections.replica_group.gather_int(min(late, default=-1))
-        return sorted({*late, *firsts} - {-1})
+        texts = self._connections.replica_group.gather_texts(json.dumps(self._connections.grace.late))
+        return sorted({slot for text in texts for slot in json.loads(text)})
 
     def _count(self, tolerated: int) -> bool:
         """Return whether the replica must give up."""

@@ -133,7 +133,7 @@ GOOD_REQUEST = DonorRequest(Member(1, 0), "a", 0, None, 1, None, ())._asdict()
 GOOD_STATE = {"member": [1, 0], "commit": [1, 5], "state_hash": 1, "host": "a b.é", "load": 0}
 GOOD_HOLDING = {"member": [1, 0], "epoch": [0, 1], "commit": [1, 5], "number": 1}
 GOOD_VOTE = GOOD_HOLDING | {"parent": [0, 0], "participants": 1, "state_hash": None, "gives_up": False}
-GOOD_WAIT = {"member": [1, 0], "rank": 0, "waited_s": None}
+GOOD_WAIT = {"member": [1, 0], "rank": 0, "waited_s": None, "quorum": None}
 GOOD_LINKS = {"member": [1, 0], "rank": 0, "unreached": []}
 GOOD_PROGRESS = MEMBER | {"outer_step": -1, "at_sync": True, "left": False, "is_member": True, "quorum": 0}
 

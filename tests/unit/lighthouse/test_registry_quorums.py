@@ -53,8 +53,8 @@ def awaited(registry):
     return [member.slot for member in registry.awaited()]
 
 
-def wait(registry, slot, waited_s):
-    return registry.record_wait(WaitReport(Member(slot, 0), 0, waited_s))
+def wait(registry, slot, waited_s, quorum=None):
+    return registry.record_wait(WaitReport(Member(slot, 0), 0, waited_s, quorum))
 
 
 def test_without_a_window_a_member_is_awaited_until_it_is_known_dead():
@@ -99,6 +99,22 @@ def test_a_late_member_is_not_awaited_and_is_named_to_the_ranks_whose_window_is_
     assert [wait(registry, slot, GRACE_S) for slot in (0, 1)] == [set(), {2}]
     assert awaited(registry) == [0, 1]
     assert registry.record_wait(WaitReport(Member(0, 0), 1, 1.0)) == set()
+
+
+def test_a_member_that_wakes_up_stays_late_in_its_quorum_only():
+    registry = training(START, START, START, grace_s=GRACE_S)
+    assert [wait(registry, slot, GRACE_S, quorum=5) for slot in (0, 1)] == [set(), {2}]
+    assert [wait(registry, slot, GRACE_S, quorum=5) for slot in (2, 0)] == [{2}, {2}]
+    assert [wait(registry, 0, GRACE_S, quorum) for quorum in (6, None)] == [set(), set()]
+
+
+def test_the_holders_are_those_of_the_head_and_none_while_it_is_unknown():
+    registry = training(START, START)
+    assert registry.holders() == {0, 1}
+    registry.vote(vote_of(registry, 0))
+    assert registry.holders() == {0}
+    registry.record_ended(0, 0)
+    assert registry.holders() == set()
 
 
 def test_the_heartbeats_for_a_late_member_end_so_that_the_last_expires_with_the_window():

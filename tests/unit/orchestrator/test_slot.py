@@ -410,22 +410,26 @@ def orphans(monkeypatch: pytest.MonkeyPatch) -> list[asyncio.Event]:
     return waits
 
 
-@pytest.mark.parametrize("rescue", ["a peer has it", "a peer gets it", "they have written"])
+@pytest.mark.parametrize("rescue", ["a peer has it", "a peer gets it", "a late peer gets it", "they have written"])
 def test_the_ranks_of_a_dead_replica_actor_live_while_they_alone_have_a_commit(tmp_path: Path, orphans, rescue) -> None:
     async def scenario() -> None:
         scene = SlotScene(tmp_path)
         task = await scene.start_training()
         steps = scene.run.run_attempt.outer_steps
-        steps.update({0: 2, 1: 2 if rescue == "a peer has it" else 1})
+        # The log lacks the commit that a late peer has missed.
+        steps.update({0: 2, 1: 2 if rescue in ("a peer has it", "a late peer gets it") else 1})
+        holders = [0, 1] if rescue == "a peer has it" else [0]
+        scene.run.registry_client.fetch_holders = lambda: holders
         scene.actors.end_training(lost_by("signal"))
         if rescue != "a peer has it":
             await until(lambda: bool(orphans) and "STARTING" in scene.states[1:])
             # The successor's start kills them.
             assert scene.actors.calls.count("start") == 1
-            if rescue == "a peer gets it":
-                steps[1] = 2
-            else:
+            if rescue == "they have written":
                 orphans[0].set()
+            else:
+                steps[1] = 2
+                holders.append(1)
         await until(lambda: scene.actors.calls.count("start") == 2)
         assert len(orphans) == scene.actors.calls.count("orphan_surviving_ranks") == (rescue != "a peer has it")
         task.cancel()

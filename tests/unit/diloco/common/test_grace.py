@@ -21,7 +21,7 @@ class Rank:
     def __init__(self, monkeypatch, grace_s=GRACE_S):
         self.clock, self.threads, self.until = ManualClock(), [], 0.0
         self.reports, self.reasons = [], []
-        self.late, self.awaits_verdict = lambda: (), False
+        self.late, self.waits_elsewhere = lambda: (), False
         self.request = SimpleNamespace(awaits_peers=False, quorum=None, give_up=self.reasons.append)
         self.peer_group = SimpleNamespace(is_busy=False, completed_at=0.0)
         runtime = SimpleNamespace(
@@ -31,7 +31,7 @@ class Rank:
         )
         monkeypatch.setattr(grace, "runtime", runtime)
         self.timer = GraceTimer(
-            grace_s, self.request, self.peer_group, awaits_verdict=lambda: self.awaits_verdict, report=self._report
+            grace_s, self.request, self.peer_group, waits_elsewhere=lambda: self.waits_elsewhere, report=self._report
         )
         self.timer.expects_peers_at = 0.0
 
@@ -45,7 +45,8 @@ class Rank:
         self.clock.advance(min(seconds, left_s := self.until - self.clock.monotonic()))
         return seconds > left_s
 
-    def _report(self, waited_s):
+    def _report(self, waited_s, quorum):
+        assert quorum == (self.request.quorum and self.request.quorum.key)
         self.reports.append(waited_s)
         return self.late()
 
@@ -63,7 +64,7 @@ def test_without_a_window_there_is_no_thread(monkeypatch):
 def test_a_rank_reports_its_wait_several_times_in_a_window(rank, waits_for):
     rank.request.awaits_peers = waits_for == "a quorum"
     rank.peer_group.is_busy = waits_for == "a collective"
-    rank.awaits_verdict = waits_for == "the votes"
+    rank.waits_elsewhere = waits_for == "the votes"
     assert rank.run(10) == [2, 4, 6, 8, 10]
 
 

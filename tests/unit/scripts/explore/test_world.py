@@ -6,6 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
+from elastic_train.diloco.common.connections import Connections
 from elastic_train.diloco.gradients.engine import GradientEngine
 from elastic_train.diloco.gradients.model_state import WHOLE
 from elastic_train.events import EventWriter
@@ -28,6 +29,12 @@ TWO_STALLS = Schedule(
         Fault(kind=Kind.PAUSE, slot=1, seconds=13.0, outer_step=1),
         Fault(kind=Kind.PAUSE, slot=0, seconds=13.0, delay_s=12.99),
     ),
+)
+
+CUT_WITH_A_SHORT_WINDOW = Schedule(
+    16225,
+    Settings(replicas=4, steps=2, sync_every=1, grace_s=0.3, prepare_groups=True, step_s=0.02, chunk_s=0.2),
+    (Fault(kind=Kind.CUT, slot=3, seconds=13.77, peers=(1,), outer_step=0, point="voted", watched=3),),
 )
 
 
@@ -93,6 +100,12 @@ def play_with_a_writer_that_dies_before_its_event(schedule, wrong_config_in):
 
     with patch.object(EventWriter, "emit", emit_or_die):
         return play_and_list_decisions(schedule, wrong_config_in)[1]
+
+
+def play_with_silent_probes(schedule):
+    """Play as if a replica hung for as long as it probes."""
+    with patch.object(Connections, "_probing", property(lambda _: None, lambda *_: None), create=True):
+        return play(schedule)
 
 
 def named(outcome, name):
@@ -486,3 +499,31 @@ def test_a_run_that_is_lost_between_the_last_syncs_of_its_fragments_says_what_it
     assert named(outcome, "note")[-1]["text"].endswith(
         "written step 4, without the last updates of 1 of the diloco.fragments"
     )
+
+
+@pytest.mark.parametrize("gradient_steps", [0, 2])
+def test_the_ranks_of_a_lost_replica_write_a_commit_that_a_late_member_has_missed(in_own_process, gradient_steps):
+    settings = Settings(ranks=2, hosts=2, steps=2, sync_every=1, grace_s=1.0, has_default_timeouts=True, step_s=0.02)
+    faults = (
+        Fault(kind=Kind.SLOW, slot=1, seconds=4.0, outer_step=0, point="step", watched=1),
+        Fault(kind=Kind.CUT, seconds=30.0, peers=(CONTROLLER, 1), point="commit", skips=1),
+    )
+
+    outcome = in_own_process(play, Schedule(23748, replace(settings, gradient_steps=gradient_steps), faults))
+
+    assert outcome.violations == []
+    assert any("this rank stops training" in line for line in outcome.lines())
+
+
+def test_a_replica_that_probes_a_broken_link_is_not_late(in_own_process):
+    outcome = in_own_process(play, CUT_WITH_A_SHORT_WINDOW)
+
+    assert (outcome.violations, named(outcome, "sync_committed")[-1]["participants"]) == ([], [0, 1, 2])
+    assert [event for event in named(outcome, "sync_retried") if 1 in event.get("late", ())] == []
+
+
+def test_all_members_leave_a_set_up_that_one_has_given_up_for_a_replica_that_has_come_since(in_own_process):
+    outcome = in_own_process(play_with_silent_probes, CUT_WITH_A_SHORT_WINDOW)
+
+    gave_up = {event["replica"] for event in named(outcome, "sync_retried") if event.get("late") == [1]}
+    assert (outcome.violations, gave_up) == ([], {0, 1, 2})
