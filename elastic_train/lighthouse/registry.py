@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from http import HTTPStatus
-from typing import Any
+from typing import Any, TypeVar
 
 from elastic_train import runtime
 from elastic_train.clock import Clock, SystemClock
@@ -20,6 +20,7 @@ from elastic_train.lighthouse.donor_choice import Donors
 from elastic_train.lighthouse.grace_window import GraceWindow
 from elastic_train.lighthouse.members import (
     Changes,
+    CommitId,
     DonorOffer,
     DonorRequest,
     Holding,
@@ -47,6 +48,8 @@ from elastic_train.net.tls import Tls
 _KEPT_QUORUMS = 16
 _RANKS_PER_PAUSE, _PAUSE_S = 256, 0.002
 """For each so many ranks, the list of late replicas is kept that much longer."""
+
+_Key = TypeVar("_Key")
 
 
 class IncarnationEnded(ValueError):
@@ -81,8 +84,9 @@ class Registry:
         self._late_slots: set[int] = set()
         self._late_until = -math.inf
         self._missing: dict[int, set[int]] = {}
-        """By the keys of the last quorums, as is the next."""
-        self._late_in: dict[int, set[int]] = {}
+        """By the keys of the last quorums."""
+        self._late_in: dict[tuple[int | None, CommitId | None], set[int]] = {}
+        """By the quorum and the parent of the last attempts. A standing quorum makes many."""
         self._links = BrokenLinks()
         self._donors = Donors()
         self._lock = runtime.Lock()
@@ -136,24 +140,24 @@ class Registry:
     def record_wait(self, report: WaitReport) -> set[int]:
         """Record that a rank waits for its peers. Return the slots that are late, once its own window is over.
 
-        A slot that was late in a quorum stays so there. A member may have given that quorum up, and during a set-up no
-        closed connection tells the others.
+        A slot that was late in an attempt stays so there, for all members. One may have given the attempt up, and
+        during a set-up no closed connection tells the others.
         """
         if self._window is None:
             return set()
         with self._lock:
             self._window.record(report.member.slot, report.rank, report.waited_s, self._clock.monotonic())
+            attempt = report.quorum, self._log.head
+            late = self._late_in.get(attempt, set())
             if (report.waited_s or 0.0) < self._window.seconds:
-                return set()
+                return late
             # All ranks ask at about the same time, and each answer goes through the waits of all.
             if (now := self._clock.monotonic()) >= self._late_until:
                 self._late_slots = self._late(self._awaited())
                 self._late_until = now + self._window.ranks // _RANKS_PER_PAUSE * _PAUSE_S
-            if report.quorum is None:
-                return self._late_slots
-            if late := self._late_slots | self._late_in.get(report.quorum, set()):
-                self._late_in = _with_quorum(self._late_in, report.quorum, late)
-            return late
+            if report.quorum is not None:
+                _keep(self._late_in, attempt, late | self._late_slots)
+            return late | self._late_slots
 
     def awaited(self) -> list[Member]:
         """Return the replicas for which a quorum must wait. The Lighthouse's timeout is the last part of a window."""
@@ -174,7 +178,7 @@ class Registry:
                 if absent and self._heartbeat_timeout_s is not None:
                     expected = {member.slot for member in self._awaited(with_askers=False)}
                     missing |= (absent & expected) - self._late(self._awaited(), self._heartbeat_timeout_s)
-                self._missing = _with_quorum(self._missing, proposal.key, missing)
+                _keep(self._missing, proposal.key, missing)
             return self._missing[proposal.key]
 
     def holders(self) -> set[int]:
@@ -353,9 +357,11 @@ class RegistryServer:
         return None
 
 
-def _with_quorum(slots_by_key: dict[int, set[int]], key: int, slots: set[int]) -> dict[int, set[int]]:
-    """Return the table with that entry, and without the oldest if it is full."""
-    return dict(list((slots_by_key | {key: slots}).items())[-_KEPT_QUORUMS:])
+def _keep(table: dict[_Key, set[int]], key: _Key, slots: set[int]) -> None:
+    """Add an entry, in place of the oldest if the table is full."""
+    table[key] = slots
+    if len(table) > _KEPT_QUORUMS:
+        del table[next(iter(table))]
 
 
 def _slots(slots: set[int]) -> dict[str, Any]:

@@ -85,7 +85,7 @@ def spare_orphans_if_needed(
         isolated_at: monotonic time by which the ranks are orphans if their host is cut off.
         orphan_surviving_ranks: ``ReplicaActorGroup.orphan_surviving_ranks``.
     """
-    is_cut_off, outer_step = cause == "host_lost", holder.outer_step
+    is_cut_off, outer_step, diloco = cause == "host_lost", holder.outer_step, run.config.diloco
 
     def expect_orphans(at: float | None = None) -> None:
         until = run.clock.monotonic() + OWNERLESS_S + NOTICE_S if at is None else at
@@ -99,9 +99,13 @@ def spare_orphans_if_needed(
         return {slot for slot in staying if run_attempt.outer_step_of(slot) >= outer_step}
 
     async def is_safe() -> bool:
-        if not (staying_members() and run.config.diloco.traits.uses_registry):
+        if not (staying_members() and diloco.traits.uses_registry):
             return bool(staying_members())
-        return not staying_members().isdisjoint(await asyncio.to_thread(run.registry_client.fetch_holders))
+        if holders := await asyncio.to_thread(run.registry_client.fetch_holders):
+            return not staying_members().isdisjoint(holders)
+        # A restarted registry learns the head only after these ranks have ended, and until then no replica commits.
+        # That wait is worth it only where late members are left out, as an external Lighthouse does too.
+        return bool(staying_members()) and diloco.grace_s is None and not run.config.lighthouse.address
 
     async def wait_until_safe() -> None:
         while not await is_safe():

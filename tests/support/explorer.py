@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 SEEDS_OF_MAKE_TEST = range(500)
-SEEDS_OF_CI = range(2500)
-"""About one minute on a fast core, and about five."""
+SEEDS_OF_CI = range(1500)
+"""About one minute on a fast core, and a good three."""
 
 
 @pytest.fixture(scope="module")

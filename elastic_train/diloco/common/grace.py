@@ -56,9 +56,9 @@ class GraceTimer:
             # A thread that hangs anywhere else waits for no peer, so its replica falls silent.
             if not (request.awaits_peers or self._peer_group.is_busy or self._waits_elsewhere()):
                 continue
-            quorum, waited_s = request.quorum, self._waited_s()
+            quorum, completed_at, waited_s = request.quorum, self._peer_group.completed_at, self._waited_s()
             late = self._report(waited_s if waited_s >= 0 else None, quorum and quorum.key)
-            if quorum is None or quorum is not request.quorum or self._waited_s() < grace_s:
+            if quorum is None or quorum is not request.quorum or completed_at != self._peer_group.completed_at:
                 continue
             if slots := [member.slot for member in quorum.members if member.slot in late]:
                 self._given_up = quorum, slots

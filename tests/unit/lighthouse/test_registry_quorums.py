@@ -101,11 +101,14 @@ def test_a_late_member_is_not_awaited_and_is_named_to_the_ranks_whose_window_is_
     assert registry.record_wait(WaitReport(Member(0, 0), 1, 1.0)) == set()
 
 
-def test_a_member_that_wakes_up_stays_late_in_its_quorum_only():
+def test_a_member_that_wakes_up_stays_late_in_its_attempt_only():
     registry = training(START, START, START, grace_s=GRACE_S)
     assert [wait(registry, slot, GRACE_S, quorum=5) for slot in (0, 1)] == [set(), {2}]
     assert [wait(registry, slot, GRACE_S, quorum=5) for slot in (2, 0)] == [{2}, {2}]
+    assert [wait(registry, 0, waited_s, quorum=5) for waited_s in (None, 1.0)] == [{2}, {2}]
     assert [wait(registry, 0, GRACE_S, quorum) for quorum in (6, None)] == [set(), set()]
+    registry.vote(vote_of(registry, 0))
+    assert wait(registry, 0, GRACE_S, quorum=5) == set()
 
 
 def test_the_holders_are_those_of_the_head_and_none_while_it_is_unknown():

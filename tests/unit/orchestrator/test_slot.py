@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from elastic_train.config import RunConfig
+from elastic_train.config import RunConfig, load_config
 from elastic_train.data.run_data import RunData
 from elastic_train.data.sources import Source
 from elastic_train.diloco.schedule import OuterSchedule
@@ -19,6 +19,7 @@ from elastic_train.orchestrator.scheduler.local import LocalScheduler
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
 from elastic_train.replica.health.failure import ProcessEnd, ReplicaFailure
 from elastic_train.replica.incarnation import GaveUp, SaveResult, TrainResult
+from tests.support.paths import CONFIGS
 from tests.support.scene import END_S, KILLED, SlotScene, play
 from tests.support.waiting import until
 
@@ -432,6 +433,25 @@ def test_the_ranks_of_a_dead_replica_actor_live_while_they_alone_have_a_commit(t
                 holders.append(1)
         await until(lambda: scene.actors.calls.count("start") == 2)
         assert len(orphans) == scene.actors.calls.count("orphan_surviving_ranks") == (rescue != "a peer has it")
+        task.cancel()
+        await asyncio.wait({task})
+
+    play(scenario)
+
+
+@pytest.mark.parametrize(
+    ("keys", "is_spared"),
+    [({}, False), ({"diloco.grace_s": "5"}, True), ({"lighthouse.address": "http://127.0.0.1:1"}, True)],
+    ids=str,
+)
+def test_without_the_registry_the_ranks_are_spared_only_if_a_peer_may_be_late(tmp_path, orphans, keys, is_spared):
+    async def scenario() -> None:
+        scene = SlotScene(tmp_path, config=load_config(CONFIGS / "llama3_tiny.toml", keys, {}).config)
+        task = await scene.start_training()
+        scene.run.registry_client.fetch_holders = tuple
+        scene.actors.end_training(lost_by("signal"))
+        await until(lambda: bool(orphans) or scene.actors.calls.count("start") == 2)
+        assert bool(orphans) == is_spared
         task.cancel()
         await asyncio.wait({task})
 

@@ -86,11 +86,13 @@ def test_a_completed_collective_starts_the_window_anew(rank):
     assert rank.run(4) == [2, 4]
 
 
-def test_a_rank_gives_up_for_late_members_once_its_own_window_is_over(rank):
-    rank.peer_group.is_busy, rank.request.quorum, rank.late = True, QUORUM, lambda: (2, 1, 7)
-    rank.run(7)
+@pytest.mark.parametrize("expects_peers_at", [0.0, math.inf], ids=["a member", "a joiner"])
+def test_a_rank_gives_up_once_the_registry_names_late_members(rank, expects_peers_at):
+    rank.peer_group.is_busy, rank.request.quorum, rank.timer.expects_peers_at = True, QUORUM, expects_peers_at
+    rank.run(6)
     assert rank.reasons == []
-    rank.run(1)
+    rank.late = lambda: (2, 1, 7)
+    rank.run(2)
     assert rank.reasons == ["replicas 1, 2 kept the others waiting for diloco.grace_s"]
     assert rank.timer.late == [1, 2]
     rank.request.quorum = Quorum(key=2, number=2, members=QUORUM.members, rank=0)

@@ -27,7 +27,7 @@ CAUGHT_BY = {
     "behind_drops_its_state": ("no_commit_is_lost", 0),
     "outlier_drops_its_state": ("no_commit_is_lost", 20),
     "lone_nan_takes_the_commit_along": ("no_commit_is_lost", 100),
-    "snapshot_keeps_a_nan": ("progress", 2099),
+    "snapshot_keeps_a_nan": ("progress", 979),
     "catch_up_carries_a_counted_update": ("each_sample_once", 1810),
     "catch_up_drops_local_updates": ("each_sample_once", 2),
     "catch_up_carries_one_fragment": ("each_sample_once", 65),
