@@ -149,6 +149,15 @@ class WaitReport(NamedTuple):
     """The key of the quorum in which it waits, if it has one yet."""
 
 
+class HeldSteps(NamedTuple):
+    """How far the replicas are by the commit log. It also knows of the commits that no event has named yet."""
+
+    head: Count | None
+    """The head's outer step; None while that is not known."""
+    by_slot: tuple[tuple[Slot, Count], ...]
+    """Each slot with the outer step that it has at least."""
+
+
 class LinkReport(NamedTuple):
     """The slots whose same rank a rank cannot reach (``broken_links``)."""
 

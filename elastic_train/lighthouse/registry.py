@@ -23,6 +23,7 @@ from elastic_train.lighthouse.members import (
     CommitId,
     DonorOffer,
     DonorRequest,
+    HeldSteps,
     Holding,
     LinkReport,
     Member,
@@ -181,10 +182,9 @@ class Registry:
                 _keep(self._missing, proposal.key, missing)
             return self._missing[proposal.key]
 
-    def holders(self) -> set[int]:
-        """Return the slots that hold the head; none while that is not known."""
+    def held_steps(self) -> HeldSteps:
         with self._lock:
-            return {member.slot for member in self._log.holders}
+            return self._log.held_steps()
 
     def record_links(self, report: LinkReport) -> None:
         """Record which peers a rank cannot reach."""
@@ -333,8 +333,8 @@ class RegistryServer:
                 return registry.confirm(parse(Holding, body))
             case "/holding":
                 registry.record_holding(parse(Holding, body))
-            case "/holders":
-                return _slots(registry.holders())
+            case "/held":
+                return registry.held_steps()._asdict()
             case "/waiting":
                 return _slots(registry.record_wait(parse(WaitReport, body)))
             case "/links":

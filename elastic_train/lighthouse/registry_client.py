@@ -17,6 +17,7 @@ from elastic_train.lighthouse.members import (
     Changes,
     DonorOffer,
     DonorRequest,
+    HeldSteps,
     LinkReport,
     Member,
     Membership,
@@ -131,9 +132,9 @@ class RegistryClient:
         """Report that a rank waits for its peers, and return the slots that are late."""
         return self._request_slots("/waiting", report._asdict()) or ()
 
-    def fetch_holders(self) -> tuple[int, ...]:
-        """Return the slots that hold the head; none if the registry does not know them yet, or does not answer."""
-        return self._request_slots("/holders", {}) or ()
+    def fetch_held_steps(self) -> HeldSteps:
+        """Return how far the replicas are; nothing is known if the registry does not answer."""
+        return self._fetch(HeldSteps, "/held", {}, _POLL_TIMEOUT_S) or HeldSteps(None, ())
 
     def report_links(self, report: LinkReport) -> bool:
         """Report which peers a rank cannot reach. Return False if the request failed."""

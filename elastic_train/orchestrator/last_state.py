@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from typing import Protocol
 
 from elastic_train.futures import cancel_all, first_of, from_storage
+from elastic_train.lighthouse.members import HeldSteps
 from elastic_train.orchestrator.run_attempt import RunAttempt, RunAttemptEnded
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo, CorruptCheckpoint, read_manifest
@@ -94,18 +95,21 @@ def spare_orphans_if_needed(
     expect_orphans(isolated_at if is_cut_off else None)
     run_attempt.leaving.add(holder.slot)
 
-    def staying_members() -> set[int]:
-        staying = run_attempt.holders & run_attempt.members - run_attempt.leaving
-        return {slot for slot in staying if run_attempt.outer_step_of(slot) >= outer_step}
-
     async def is_safe() -> bool:
-        if not (staying_members() and diloco.traits.uses_registry):
-            return bool(staying_members())
-        if holders := await asyncio.to_thread(run.registry_client.fetch_holders):
-            return not staying_members().isdisjoint(holders)
+        held = HeldSteps(None, ())
+        if diloco.traits.uses_registry and run_attempt.holders - run_attempt.leaving:
+            held = await asyncio.to_thread(run.registry_client.fetch_held_steps)
+        staying_members = run_attempt.holders & run_attempt.members - run_attempt.leaving
+        # With averaged gradients the log names only some commits. By it alone, a member that has the orphans' commit
+        # would seem to be behind their checkpoint, and the run would restore.
+        for slot, step in held.by_slot:
+            if slot in staying_members:
+                run_attempt.outer_steps[slot] = max(step, run_attempt.outer_step_of(slot))
         # A restarted registry learns the head only after these ranks have ended, and until then no replica commits.
         # That wait is worth it only where late members are left out, as an external Lighthouse does too.
-        return bool(staying_members()) and diloco.grace_s is None and not run.config.lighthouse.address
+        if held.head is None and diloco.traits.uses_registry and (diloco.grace_s or run.config.lighthouse.address):
+            return False
+        return max(map(run_attempt.outer_step_of, staying_members), default=-1) >= max(outer_step, held.head or 0)
 
     async def wait_until_safe() -> None:
         while not await is_safe():

@@ -381,11 +381,16 @@ class _FaultDrawer:
             yield from (self._fault(Kind.KILL, slot) for slot in others)
 
     def _cut_off_head(self) -> Iterator[Fault]:
-        """The others commit without a late replica, and are then cut off from it and the controller."""
+        """The others commit without a late replica, and are then cut off from it and the controller, or die."""
         late, first, *rest = self._chance.sample(self._slots, len(self._slots))
         yield self._fault(Kind.SLOW, late, point="step", seconds=(self._settings.grace_s or 0.0) + 3.0)
         yield self._fault(Kind.CUT, first, peers=(CONTROLLER, late), seconds=30.0, point="commit", skips=1)
-        yield from (self._fault(Kind.CUT, slot, peers=(CONTROLLER, late), seconds=30.0) for slot in rest)
+        if len(rest) == 1:
+            # The controller counts on this one when it gives the first up, so nothing else keeps it from hurrying.
+            yield self._fault(Kind.PAUSE, rest[0], rank=0, seconds=14.0)
+            yield self._fault(Kind.KILL, rest[0], delay_s=13.5)
+        else:
+            yield from (self._fault(Kind.CUT, slot, peers=(CONTROLLER, late), seconds=30.0) for slot in rest)
 
     def _lost_verdict(self) -> Iterator[Fault]:
         """The registry dies when some replicas have its answer, and one of them is held up."""

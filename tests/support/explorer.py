@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 SEEDS_OF_MAKE_TEST = range(500)
-SEEDS_OF_CI = range(1500)
-"""About one minute on a fast core, and a good three."""
+SEEDS_OF_CI = range(2000)
+"""About one minute on a fast core, and about four."""
 
 
 @pytest.fixture(scope="module")

@@ -111,13 +111,14 @@ def test_a_member_that_wakes_up_stays_late_in_its_attempt_only():
     assert wait(registry, 0, GRACE_S, quorum=5) == set()
 
 
-def test_the_holders_are_those_of_the_head_and_none_while_it_is_unknown():
-    registry = training(START, START)
-    assert registry.holders() == {0, 1}
+def test_the_steps_of_the_replicas_are_known_also_while_the_head_is_not():
+    registry = training(START, START, START)
+    assert registry.held_steps() == (0, ((0, 0), (1, 0), (2, 0)))
     registry.vote(vote_of(registry, 0))
-    assert registry.holders() == {0}
+    assert registry.held_steps() == (1, ((0, 1), (1, 0), (2, 0)))
     registry.record_ended(0, 0)
-    assert registry.holders() == set()
+    join(registry, 2)
+    assert registry.held_steps() == (None, ((2, 0),))
 
 
 def test_the_heartbeats_for_a_late_member_end_so_that_the_last_expires_with_the_window():

@@ -7,11 +7,12 @@ from typing import Any
 
 import pytest
 
-from elastic_train.config import RunConfig, load_config
+from elastic_train.config import RunConfig
 from elastic_train.data.run_data import RunData
 from elastic_train.data.sources import Source
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.lifecycle import ReplicaState
+from elastic_train.lighthouse.members import HeldSteps
 from elastic_train.orchestrator import last_state
 from elastic_train.orchestrator.actor_handle import ReplicaActorLost
 from elastic_train.orchestrator.scheduler import Allocation, Host
@@ -19,7 +20,6 @@ from elastic_train.orchestrator.scheduler.local import LocalScheduler
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
 from elastic_train.replica.health.failure import ProcessEnd, ReplicaFailure
 from elastic_train.replica.incarnation import GaveUp, SaveResult, TrainResult
-from tests.support.paths import CONFIGS
 from tests.support.scene import END_S, KILLED, SlotScene, play
 from tests.support.waiting import until
 
@@ -419,8 +419,9 @@ def test_the_ranks_of_a_dead_replica_actor_live_while_they_alone_have_a_commit(t
         steps = scene.run.run_attempt.outer_steps
         # The log lacks the commit that a late peer has missed.
         steps.update({0: 2, 1: 2 if rescue in ("a peer has it", "a late peer gets it") else 1})
-        holders = [0, 1] if rescue == "a peer has it" else [0]
-        scene.run.registry_client.fetch_holders = lambda: holders
+        head = 3 if rescue == "a late peer gets it" else 2
+        held = {0: head}
+        scene.run.registry_client.fetch_held_steps = lambda: HeldSteps(head, tuple(held.items()))
         scene.actors.end_training(lost_by("signal"))
         if rescue != "a peer has it":
             await until(lambda: bool(orphans) and "STARTING" in scene.states[1:])
@@ -429,8 +430,7 @@ def test_the_ranks_of_a_dead_replica_actor_live_while_they_alone_have_a_commit(t
             if rescue == "they have written":
                 orphans[0].set()
             else:
-                steps[1] = 2
-                holders.append(1)
+                held[1] = head
         await until(lambda: scene.actors.calls.count("start") == 2)
         assert len(orphans) == scene.actors.calls.count("orphan_surviving_ranks") == (rescue != "a peer has it")
         task.cancel()
@@ -439,19 +439,18 @@ def test_the_ranks_of_a_dead_replica_actor_live_while_they_alone_have_a_commit(t
     play(scenario)
 
 
-@pytest.mark.parametrize(
-    ("keys", "is_spared"),
-    [({}, False), ({"diloco.grace_s": "5"}, True), ({"lighthouse.address": "http://127.0.0.1:1"}, True)],
-    ids=str,
-)
-def test_without_the_registry_the_ranks_are_spared_only_if_a_peer_may_be_late(tmp_path, orphans, keys, is_spared):
+@pytest.mark.parametrize(("grace_s", "address"), [(None, ""), (5.0, ""), (None, "http://127.0.0.1:1")])
+def test_without_the_registry_the_ranks_are_spared_only_if_a_peer_may_be_late(tmp_path, orphans, grace_s, address):
+    diloco = dataclasses.replace(CONFIG.diloco, grace_s=grace_s)
+    lighthouse = dataclasses.replace(CONFIG.lighthouse, address=address)
+
     async def scenario() -> None:
-        scene = SlotScene(tmp_path, config=load_config(CONFIGS / "llama3_tiny.toml", keys, {}).config)
+        scene = SlotScene(tmp_path, config=dataclasses.replace(CONFIG, diloco=diloco, lighthouse=lighthouse))
         task = await scene.start_training()
-        scene.run.registry_client.fetch_holders = tuple
+        scene.run.registry_client.fetch_held_steps = lambda: HeldSteps(None, ())
         scene.actors.end_training(lost_by("signal"))
         await until(lambda: bool(orphans) or scene.actors.calls.count("start") == 2)
-        assert bool(orphans) == is_spared
+        assert bool(orphans) == bool(grace_s or address)
         task.cancel()
         await asyncio.wait({task})
 

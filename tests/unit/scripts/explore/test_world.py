@@ -527,3 +527,18 @@ def test_all_members_leave_a_set_up_that_one_has_given_up_for_a_replica_that_has
 
     gave_up = {event["replica"] for event in named(outcome, "sync_retried") if event.get("late") == [1]}
     assert (outcome.violations, gave_up) == ([], {0, 1, 2})
+
+
+def test_a_member_that_has_the_orphans_commit_trains_on_though_it_has_not_logged_it(in_own_process):
+    settings = Settings(ranks=2, hosts=2, steps=3, sync_every=3, grace_s=1.0, gradient_steps=3, has_frozen=True)
+    faults = (
+        Fault(kind=Kind.LOSE_ANSWERS, seconds=0.45, peers=(CONTROLLER,), outer_step=2, point="voted"),
+        Fault(kind=Kind.KILL_LIGHTHOUSE),
+        Fault(kind=Kind.PAUSE, slot=1, seconds=0.39, delay_s=0.089),
+        Fault(kind=Kind.KILL_ACTOR, rank=1, delay_s=0.063),
+    )
+
+    outcome = in_own_process(play, Schedule(27331, settings, faults))
+
+    assert (outcome.violations, named(outcome, "run_restored")) == ([], [])
+    assert (0, 2) in [(event["replica"], event["outer_step"]) for event in named(outcome, "checkpoint_saved")]
