@@ -54,6 +54,7 @@ def test_all_replicas_go_back_to_the_last_checkpoint_together(launch: Launch) ->
 
 @pytest.mark.slow
 @pytest.mark.timeout(2 * END_S)
+@pytest.mark.extended
 def test_a_run_whose_only_replica_dies_before_it_has_written_the_end_goes_back(launch: Launch) -> None:
     flags = ["--orchestrator.replicas", "1", "--checkpoint.enable", "true", "--checkpoint.interval", "12"]
     run = launch("llama3_tiny.toml", *FLAGS, *flags, "--debug.min_step_s", "0.3")

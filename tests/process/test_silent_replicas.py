@@ -44,6 +44,7 @@ def test_two_replicas_that_stall_one_after_the_other_never_commit_alone(launch: 
     assert named(run, "failure_detected", "fenced") == []
 
 
+@pytest.mark.extended
 def test_a_joiner_that_loses_the_controller_in_its_first_step_does_not_wait_for_the_lighthouse(launch: Launch) -> None:
     # The second fault is left for the joiner. Its event marks the step, after which the joiner would become a member.
     faults = {"faults.at": '["1.0@3:kill", "1.0@3:slow"]', "diloco.sync_every": 1, "debug.min_step_s": 1}
