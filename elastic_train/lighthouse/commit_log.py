@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
 from elastic_train import runtime
-from elastic_train.lighthouse.members import CommitId, CommitOutcome, Epoch, HeldSteps, Holding, Member, Verdict, Vote
+from elastic_train.lighthouse.members import CommitId, CommitOutcome, Epoch, Holding, Holdings, Member, Verdict, Vote
 
 logger = logging.getLogger(__name__)
 
@@ -124,11 +124,9 @@ class CommitLog:
         else:
             self._check_head()
 
-    def held_steps(self) -> HeldSteps:
+    def holdings(self) -> Holdings:
         steps = {member.slot: report.commit.outer_step for member, report in self._reports.items() if report.commit}
-        if self.head is not None:
-            steps |= {member.slot: self.head.outer_step for member in self.holders}
-        return HeldSteps(self.head and self.head.outer_step, tuple(sorted(steps.items())))
+        return Holdings(tuple(sorted(member.slot for member in self.holders)), tuple(sorted(steps.items())))
 
     def _has(self, commit: CommitId) -> bool:
         return self._commits.get(commit.outer_step) == commit

@@ -149,13 +149,13 @@ class WaitReport(NamedTuple):
     """The key of the quorum in which it waits, if it has one yet."""
 
 
-class HeldSteps(NamedTuple):
-    """How far the replicas are by the commit log. It also knows of the commits that no event has named yet."""
+class Holdings(NamedTuple):
+    """What the commit log knows of the replicas' states, also of commits that no event has named yet."""
 
-    head: Count | None
-    """The head's outer step; None while that is not known."""
-    by_slot: tuple[tuple[Slot, Count], ...]
-    """Each slot with the outer step that it has at least."""
+    holders: tuple[Slot, ...] = ()
+    """As ``CommitLog.holders``; none while the head is not known."""
+    reported: tuple[tuple[Slot, Count], ...] = ()
+    """Each slot with the outer step that it has reported in this epoch, and so has for certain."""
 
 
 class LinkReport(NamedTuple):

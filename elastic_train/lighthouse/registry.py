@@ -23,8 +23,8 @@ from elastic_train.lighthouse.members import (
     CommitId,
     DonorOffer,
     DonorRequest,
-    HeldSteps,
     Holding,
+    Holdings,
     LinkReport,
     Member,
     Membership,
@@ -87,7 +87,7 @@ class Registry:
         self._missing: dict[int, set[int]] = {}
         """By the keys of the last quorums."""
         self._late_in: dict[tuple[int | None, CommitId | None], set[int]] = {}
-        """By the quorum and the parent of the last attempts. A standing quorum makes many."""
+        """By attempt: its quorum, and the last commit of that quorum, as a standing one makes many."""
         self._links = BrokenLinks()
         self._donors = Donors()
         self._lock = runtime.Lock()
@@ -139,16 +139,17 @@ class Registry:
             self._log.report(holding)
 
     def record_wait(self, report: WaitReport) -> set[int]:
-        """Record that a rank waits for its peers. Return the slots that are late, once its own window is over.
+        """Record that a rank waits for its peers. Return the slots that are late for it.
 
-        A slot that was late in an attempt stays so there, for all members. One may have given the attempt up, and
-        during a set-up no closed connection tells the others.
+        Those are the late ones once its own window is over, and all that were named to any member of its attempt. That
+        member may have given the attempt up, and during a set-up no closed connection tells the others.
         """
         if self._window is None:
             return set()
         with self._lock:
             self._window.record(report.member.slot, report.rank, report.waited_s, self._clock.monotonic())
-            attempt = report.quorum, self._log.head
+            head = self._log.head
+            attempt = report.quorum, head if head is not None and head.quorum == report.quorum else None
             late = self._late_in.get(attempt, set())
             if (report.waited_s or 0.0) < self._window.seconds:
                 return late
@@ -156,7 +157,7 @@ class Registry:
             if (now := self._clock.monotonic()) >= self._late_until:
                 self._late_slots = self._late(self._awaited())
                 self._late_until = now + self._window.ranks // _RANKS_PER_PAUSE * _PAUSE_S
-            if report.quorum is not None:
+            if report.quorum is not None and self._late_slots:
                 _keep(self._late_in, attempt, late | self._late_slots)
             return late | self._late_slots
 
@@ -182,9 +183,9 @@ class Registry:
                 _keep(self._missing, proposal.key, missing)
             return self._missing[proposal.key]
 
-    def held_steps(self) -> HeldSteps:
+    def holdings(self) -> Holdings:
         with self._lock:
-            return self._log.held_steps()
+            return self._log.holdings()
 
     def record_links(self, report: LinkReport) -> None:
         """Record which peers a rank cannot reach."""
@@ -333,8 +334,8 @@ class RegistryServer:
                 return registry.confirm(parse(Holding, body))
             case "/holding":
                 registry.record_holding(parse(Holding, body))
-            case "/held":
-                return registry.held_steps()._asdict()
+            case "/holders":
+                return registry.holdings()._asdict()
             case "/waiting":
                 return _slots(registry.record_wait(parse(WaitReport, body)))
             case "/links":

@@ -17,7 +17,7 @@ from elastic_train.lighthouse.members import (
     Changes,
     DonorOffer,
     DonorRequest,
-    HeldSteps,
+    Holdings,
     LinkReport,
     Member,
     Membership,
@@ -132,9 +132,9 @@ class RegistryClient:
         """Report that a rank waits for its peers, and return the slots that are late."""
         return self._request_slots("/waiting", report._asdict()) or ()
 
-    def fetch_held_steps(self) -> HeldSteps:
-        """Return how far the replicas are; nothing is known if the registry does not answer."""
-        return self._fetch(HeldSteps, "/held", {}, _POLL_TIMEOUT_S) or HeldSteps(None, ())
+    def fetch_holdings(self) -> Holdings:
+        """Return what the replicas hold; nothing is known if the registry does not answer."""
+        return self._fetch(Holdings, "/holders", {}, _POLL_TIMEOUT_S) or Holdings()
 
     def report_links(self, report: LinkReport) -> bool:
         """Report which peers a rank cannot reach. Return False if the request failed."""

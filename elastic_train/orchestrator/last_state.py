@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from typing import Protocol
 
 from elastic_train.futures import cancel_all, first_of, from_storage
-from elastic_train.lighthouse.members import HeldSteps
+from elastic_train.lighthouse.members import Holdings
 from elastic_train.orchestrator.run_attempt import RunAttempt, RunAttemptEnded
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo, CorruptCheckpoint, read_manifest
@@ -96,20 +96,20 @@ def spare_orphans_if_needed(
     run_attempt.leaving.add(holder.slot)
 
     async def is_safe() -> bool:
-        held = HeldSteps(None, ())
+        holdings = Holdings()
         if diloco.traits.uses_registry and run_attempt.holders - run_attempt.leaving:
-            held = await asyncio.to_thread(run.registry_client.fetch_held_steps)
+            holdings = await asyncio.to_thread(run.registry_client.fetch_holdings)
         staying_members = run_attempt.holders & run_attempt.members - run_attempt.leaving
         # With averaged gradients the log names only some commits. By it alone, a member that has the orphans' commit
         # would seem to be behind their checkpoint, and the run would restore.
-        for slot, step in held.by_slot:
+        for slot, step in holdings.reported:
             if slot in staying_members:
                 run_attempt.outer_steps[slot] = max(step, run_attempt.outer_step_of(slot))
         # A restarted registry learns the head only after these ranks have ended, and until then no replica commits.
-        # That wait is worth it only where late members are left out, as an external Lighthouse does too.
-        if held.head is None and diloco.traits.uses_registry and (diloco.grace_s or run.config.lighthouse.address):
-            return False
-        return max(map(run_attempt.outer_step_of, staying_members), default=-1) >= max(outer_step, held.head or 0)
+        # That wait pays where late members are left out, as by an external Lighthouse. A broken link is too rare.
+        if holdings.holders or (diloco.traits.uses_registry and (diloco.grace_s or run.config.lighthouse.address)):
+            staying_members &= set(holdings.holders)
+        return max(map(run_attempt.outer_step_of, staying_members), default=-1) >= outer_step
 
     async def wait_until_safe() -> None:
         while not await is_safe():

@@ -125,7 +125,7 @@ class RunAttempt:
     leaving: set[int] = field(default_factory=set)
     """Slots whose present incarnation drains, or has stopped training."""
     outer_steps: dict[int, int] = field(default_factory=dict)
-    """The outer step of each slot's state, according to the merged events."""
+    """The outer step of each slot's state, by the merged events. After a loss, the registry may raise it."""
     once_filter: OnceFilter = field(default_factory=OnceFilter)
     """Drops the duplicates among the reports that all its replicas write."""
     saved_step: int = 0

@@ -92,7 +92,7 @@ class ReplicaSlot:
 
     @property
     def outer_step(self) -> int:
-        """The outer step of the replica's state, according to the merged events."""
+        """The outer step of the replica's state, as far as the controller knows."""
         return self._run_attempt.outer_step_of(self.slot)
 
     @property

@@ -107,18 +107,23 @@ def test_a_member_that_wakes_up_stays_late_in_its_attempt_only():
     assert [wait(registry, slot, GRACE_S, quorum=5) for slot in (2, 0)] == [{2}, {2}]
     assert [wait(registry, 0, waited_s, quorum=5) for waited_s in (None, 1.0)] == [{2}, {2}]
     assert [wait(registry, 0, GRACE_S, quorum) for quorum in (6, None)] == [set(), set()]
+
+
+@pytest.mark.parametrize(("quorum", "late"), [(FIRST.quorum, set()), (5, {2})], ids=["its own", "another"])
+def test_a_member_stays_late_until_its_own_quorum_commits(quorum, late):
+    registry = training(START, START, START, grace_s=GRACE_S)
+    assert [wait(registry, slot, GRACE_S, quorum) for slot in (0, 1)] == [set(), {2}]
     registry.vote(vote_of(registry, 0))
-    assert wait(registry, 0, GRACE_S, quorum=5) == set()
+    assert wait(registry, 2, GRACE_S, quorum) == late
 
 
-def test_the_steps_of_the_replicas_are_known_also_while_the_head_is_not():
+def test_only_a_report_proves_a_replicas_step_and_it_does_so_while_the_head_is_unknown():
     registry = training(START, START, START)
-    assert registry.held_steps() == (0, ((0, 0), (1, 0), (2, 0)))
     registry.vote(vote_of(registry, 0))
-    assert registry.held_steps() == (1, ((0, 1), (1, 0), (2, 0)))
+    assert registry.holdings() == ((0,), ((0, 0), (1, 0), (2, 0)))
     registry.record_ended(0, 0)
     join(registry, 2)
-    assert registry.held_steps() == (None, ((2, 0),))
+    assert registry.holdings() == ((), ((2, 0),))
 
 
 def test_the_heartbeats_for_a_late_member_end_so_that_the_last_expires_with_the_window():

@@ -12,7 +12,7 @@ from elastic_train.data.run_data import RunData
 from elastic_train.data.sources import Source
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.lifecycle import ReplicaState
-from elastic_train.lighthouse.members import HeldSteps
+from elastic_train.lighthouse.members import Holdings
 from elastic_train.orchestrator import last_state
 from elastic_train.orchestrator.actor_handle import ReplicaActorLost
 from elastic_train.orchestrator.scheduler import Allocation, Host
@@ -419,9 +419,9 @@ def test_the_ranks_of_a_dead_replica_actor_live_while_they_alone_have_a_commit(t
         steps = scene.run.run_attempt.outer_steps
         # The log lacks the commit that a late peer has missed.
         steps.update({0: 2, 1: 2 if rescue in ("a peer has it", "a late peer gets it") else 1})
-        head = 3 if rescue == "a late peer gets it" else 2
-        held = {0: head}
-        scene.run.registry_client.fetch_held_steps = lambda: HeldSteps(head, tuple(held.items()))
+        # A peer that has voted is a holder, though its answer may never arrive.
+        holders = [0] if rescue == "a late peer gets it" else [0, 1]
+        scene.run.registry_client.fetch_holdings = lambda: Holdings(tuple(holders))
         scene.actors.end_training(lost_by("signal"))
         if rescue != "a peer has it":
             await until(lambda: bool(orphans) and "STARTING" in scene.states[1:])
@@ -430,7 +430,7 @@ def test_the_ranks_of_a_dead_replica_actor_live_while_they_alone_have_a_commit(t
             if rescue == "they have written":
                 orphans[0].set()
             else:
-                held[1] = head
+                steps[1], holders[:] = 2, [0, 1]
         await until(lambda: scene.actors.calls.count("start") == 2)
         assert len(orphans) == scene.actors.calls.count("orphan_surviving_ranks") == (rescue != "a peer has it")
         task.cancel()
@@ -447,7 +447,7 @@ def test_without_the_registry_the_ranks_are_spared_only_if_a_peer_may_be_late(tm
     async def scenario() -> None:
         scene = SlotScene(tmp_path, config=dataclasses.replace(CONFIG, diloco=diloco, lighthouse=lighthouse))
         task = await scene.start_training()
-        scene.run.registry_client.fetch_held_steps = lambda: HeldSteps(None, ())
+        scene.run.registry_client.fetch_holdings = Holdings
         scene.actors.end_training(lost_by("signal"))
         await until(lambda: bool(orphans) or scene.actors.calls.count("start") == 2)
         assert bool(orphans) == bool(grace_s or address)
