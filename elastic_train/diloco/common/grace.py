@@ -57,7 +57,7 @@ class GraceTimer:
             if not (request.awaits_peers or self._peer_group.is_busy or self._waits_elsewhere()):
                 continue
             quorum, completed_at, waited_s = request.quorum, self._peer_group.completed_at, self._waited_s()
-            late = self._report(waited_s if waited_s >= 0 else None, quorum and quorum.key)
+            late = self._report(waited_s if waited_s >= 0 else None, None if quorum is None else quorum.key)
             if quorum is None or quorum is not request.quorum or completed_at != self._peer_group.completed_at:
                 continue
             if slots := [member.slot for member in quorum.members if member.slot in late]:
