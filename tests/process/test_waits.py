@@ -117,7 +117,6 @@ def test_with_a_grace_window_the_others_go_on_without_a_stopped_replica_which_co
     assert named(run, "checkpoint_saved")[-1]["outer_step"] == last
 
 
-@pytest.mark.extended
 def test_with_a_grace_window_one_of_two_replicas_commits_the_first_sync_in_which_the_other_has_stopped(
     launch: Launch,
 ) -> None:
