@@ -16,7 +16,6 @@ import tempfile
 import threading
 import weakref
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future
 from contextlib import suppress
 
 from elastic_train.clock import SystemClock
@@ -53,14 +52,13 @@ class ChildCommand:
         self._shown = 0
         self._showing = threading.Lock()
         self._is_stopping = False
-        self._process: Future[subprocess.Popen[bytes]] = Future()
-        self._ended = threading.Event()
-        _living.add(self)
+        # No Event and no Future: a KeyboardInterrupt within their methods can leave their lock held for good.
+        self._process: subprocess.Popen[bytes] | None = None
+        self._start_failure = ""
+        self.has_ended = False
+        self._running = threading.Lock()
+        self._running.acquire()
         threading.Thread(target=self._run, name="elastic_train", daemon=True).start()
-
-    @property
-    def has_ended(self) -> bool:
-        return self._ended.is_set()
 
     def reports(self) -> dict[str, str]:
         """Return all fields that ``cli/caller.py`` has reported so far."""
@@ -69,7 +67,8 @@ class ChildCommand:
 
     def pause(self) -> None:
         """Wait for a moment, or until the command ends."""
-        self._ended.wait(_POLL_S)
+        if not self.has_ended:
+            self._running.acquire(timeout=_POLL_S)
 
     def wait(self, *, until: Callable[[], bool] = lambda: False, timeout_s: float | None = None) -> None:
         """Show the output until the command has ended, ``until`` is true or the time is up.
@@ -100,22 +99,28 @@ class ChildCommand:
         reports = self.reports()
         if "refusal" in reports:
             raise (ConfigError if reports["refusal"] == ConfigError.__name__ else EnvironmentProblem)(reports["reason"])
-        if self._process.result().returncode:
+        if self._exit_code():
             raise EnvironmentProblem(self.describe_end())
 
     def describe_end(self) -> str:
         """Say how the command has ended, with its last output."""
-        code = self._process.result().returncode
+        code = self._exit_code()
         end = f"was killed by signal {-code}" if code < 0 else f"ended with exit code {code}"
         output = _read(self._output, max(0, os.fstat(self._output).st_size - _LAST_WORDS_BYTES))
         return f"the process of elastic-train {end}; its last output:\n{output.decode(errors='replace').strip()}"
 
+    def _exit_code(self) -> int:
+        if self._process is None:
+            raise EnvironmentProblem(f"{sys.executable} cannot be started: {self._start_failure}")
+        return self._process.returncode
+
     def _run(self) -> None:
         """Start the process and reap it. The kernel signals it when this thread ends, so the thread must outlive it."""
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
+        _living.add(self)
         try:
             # A new session: Jupyter and terminals interrupt the whole process group, and Jupyter kills it at a restart.
-            process = subprocess.Popen(
+            self._process = subprocess.Popen(
                 [sys.executable, "-P", "-m", "elastic_train.api.child_main"],
                 stdin=self._exchange,
                 stdout=self._output,
@@ -124,17 +129,19 @@ class ChildCommand:
                 start_new_session=True,
             )
         except OSError as error:
-            self._process.set_exception(EnvironmentProblem(f"{sys.executable} cannot be started: {error.strerror}"))
+            self._start_failure = str(error.strerror)
         else:
-            self._process.set_result(process)
-            process.wait()
+            self._process.wait()
         finally:
             _living.discard(self)
-            self._ended.set()
+            self.has_ended = True
+            self._running.release()
 
     def _send(self, number: signal.Signals) -> None:
-        if self._process.exception() is None:
-            self._process.result().send_signal(number)
+        while self._process is None and not self.has_ended:
+            self.pause()
+        if self._process is not None:
+            self._process.send_signal(number)
 
     def _follow(self, until: Callable[[], bool], timeout_s: float) -> None:
         clock = SystemClock()

@@ -1,11 +1,13 @@
 """The handle and its child process. But for the refusals, a small script stands in for the training."""
 
+import itertools
 import json
 import os
 import pickle
 import signal
 import subprocess
 import sys
+import threading
 from pathlib import Path
 
 import psutil
@@ -13,6 +15,7 @@ import pytest
 
 import elastic_train
 from elastic_train import ConfigError, EnvironmentProblem, RunFailed
+from elastic_train.api import child
 from tests.process.conftest import after_import
 
 pytestmark = pytest.mark.usefixtures("in_tmp_path")
@@ -119,6 +122,41 @@ def test_an_interrupt_during_a_stop_forces_the_end(start):
         handle.stop()
 
     assert handle.status().status == "interrupted"
+
+
+def is_interrupted(function, after_calls: int) -> bool:
+    """Call it with a KeyboardInterrupt where Python looks for signals: when a built-in function has returned."""
+    calls = itertools.count()
+
+    def interrupt(frame, event, _):
+        is_watched = frame.f_code.co_filename in (child.__file__, threading.__file__)
+        if event == "c_return" and is_watched and next(calls) == after_calls:
+            raise KeyboardInterrupt
+
+    sys.setprofile(interrupt)
+    try:
+        function()
+    except KeyboardInterrupt:
+        return True
+    finally:
+        sys.setprofile(None)
+    return False
+
+
+def test_an_interrupt_at_any_point_of_a_pause_leaves_a_run_that_can_be_stopped(start):
+    handle = start("waits")
+
+    points = list(itertools.takewhile(lambda calls: is_interrupted(handle._command.pause, calls), itertools.count()))
+
+    assert points
+    assert handle.stop().status == "interrupted"
+
+
+def test_a_python_that_cannot_be_started_is_named(monkeypatch, tmp_path):
+    monkeypatch.setattr(sys, "executable", str(tmp_path / "gone"))
+
+    with pytest.raises(EnvironmentProblem, match="gone cannot be started: No such file"):
+        elastic_train.start()
 
 
 def test_a_script_under_nohup_stops_its_run_before_it_exits_and_shadows_no_library(start, tmp_path):
