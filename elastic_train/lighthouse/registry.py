@@ -334,7 +334,7 @@ class RegistryServer:
                 return registry.confirm(parse(Holding, body))
             case "/holding":
                 registry.record_holding(parse(Holding, body))
-            case "/holders":
+            case "/commit_log":
                 return registry.holdings()._asdict()
             case "/waiting":
                 return _slots(registry.record_wait(parse(WaitReport, body)))

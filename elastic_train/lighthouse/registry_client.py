@@ -134,7 +134,7 @@ class RegistryClient:
 
     def fetch_holdings(self) -> Holdings:
         """Return what the replicas hold; nothing is known if the registry does not answer."""
-        return self._fetch(Holdings, "/holders", {}, _POLL_TIMEOUT_S) or Holdings()
+        return self._fetch(Holdings, "/commit_log", {}, _POLL_TIMEOUT_S) or Holdings()
 
     def report_links(self, report: LinkReport) -> bool:
         """Report which peers a rank cannot reach. Return False if the request failed."""

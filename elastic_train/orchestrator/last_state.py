@@ -96,15 +96,8 @@ def spare_orphans_if_needed(
     run_attempt.leaving.add(holder.slot)
 
     async def is_safe() -> bool:
-        holdings = Holdings()
-        if diloco.traits.uses_registry and run_attempt.holders - run_attempt.leaving:
-            holdings = await asyncio.to_thread(run.registry_client.fetch_holdings)
-        staying_members = run_attempt.holders & run_attempt.members - run_attempt.leaving
-        # With averaged gradients the log names only some commits. By it alone, a member that has the orphans' commit
-        # would seem to be behind their checkpoint, and the run would restore.
-        for slot, step in holdings.reported:
-            if slot in staying_members:
-                run_attempt.outer_steps[slot] = max(step, run_attempt.outer_step_of(slot))
+        holdings = await _catch_up_with_registry(run, run_attempt)
+        staying_members = run_attempt.staying_members
         # A restarted registry learns the head only after these ranks have ended, and until then no replica commits.
         # That wait pays where late members are left out, as by an external Lighthouse. A broken link is too rare.
         if holdings.holders or (diloco.traits.uses_registry and (diloco.grace_s or run.config.lighthouse.address)):
@@ -123,6 +116,22 @@ def spare_orphans_if_needed(
             await first_of(wait_until_safe(), wait_for_orphan_writes(run, run_attempt))
 
     return asyncio.ensure_future(spare())
+
+
+async def _catch_up_with_registry(run: RunContext, run_attempt: RunAttempt) -> Holdings:
+    """Raise the outer steps of the members that train on to what the registry knows, and return all that it knows.
+
+    With averaged gradients the log names only some commits. By it alone, a member that has the orphans' commit would
+    seem to be behind their checkpoint, and the run would restore.
+    """
+    if not (run.config.diloco.traits.uses_registry and run_attempt.holders - run_attempt.leaving):
+        return Holdings()
+    holdings = await asyncio.to_thread(run.registry_client.fetch_holdings)
+    staying_members = run_attempt.staying_members
+    for slot, step in holdings.reported:
+        if slot in staying_members:
+            run_attempt.outer_steps[slot] = max(step, run_attempt.outer_step_of(slot))
+    return holdings
 
 
 async def wait_for_orphan_writes(run: RunContext, run_attempt: RunAttempt) -> None:

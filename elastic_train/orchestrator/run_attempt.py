@@ -151,6 +151,11 @@ class RunAttempt:
         """The newest outer step that a run could resume from."""
         return max(self.first_outer_step, self.saved_step)
 
+    @property
+    def staying_members(self) -> set[int]:
+        """The ``members`` that hold a state and train on."""
+        return self.holders & self.members - self.leaving
+
     def outer_step_of(self, slot: int) -> int:
         return self.outer_steps.get(slot, self.first_outer_step)
 

@@ -23,7 +23,6 @@ from elastic_train.diloco.frozen import FrozenParameters
 from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
 from elastic_train.event_types import LINK_WAIT
 from elastic_train.exchange.reconfigurable_group import Group
-from elastic_train.futures import in_daemon_thread
 from elastic_train.lighthouse.members import JoinStage, LinkReport, WaitReport
 from elastic_train.peer_ckpt.client import PeerClient
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
@@ -71,7 +70,6 @@ class Connections:
         self.frozen = frozen or FrozenParameters()
         self.numbering = QuorumNumbering(settings.quorums_before, lambda: held.registry.state.quorums_before)
         self.is_member = False
-        self._probing: runtime.Future[None] | None = None
         self._hooks = hooks
         registry, member, rank = held.registry, settings.member, replica_group.rank
         self.peers = Peers(
@@ -89,16 +87,16 @@ class Connections:
         self.committer = Committer(
             held, config=config, replica_group=replica_group, group=group, hooks=hooks, sync_events=sync_events
         )
+        self._link_probe = LinkProbe(
+            lambda slot: self.peers.reaches(slot, config.connect_timeout_s / 2),
+            lambda unreached: registry.report_links(LinkReport(member, rank, unreached)),
+        )
         self.grace = GraceTimer(
             config.grace_s,
             request,
             self.peer_group,
-            waits_elsewhere=lambda: self.committer.is_waiting or not (self._probing is None or self._probing.done()),
+            waits_elsewhere=lambda: self.committer.is_waiting or self._link_probe.is_in_first_round,
             report=lambda waited_s, quorum: registry.report_wait(WaitReport(member, rank, waited_s, quorum)),
-        )
-        self._link_probe = LinkProbe(
-            lambda slot: self.peers.reaches(slot, config.connect_timeout_s / 2),
-            lambda unreached: registry.report_links(LinkReport(member, rank, unreached)),
         )
 
     # -- the membership ------------------------------------------------------------------------------------------------
@@ -136,7 +134,7 @@ class Connections:
 
     def sit_out_if_cut_off(self, suspects: Collection[int]) -> bool:
         """Probe the links to these slots. If the run goes on without this replica, wait for them, and return True."""
-        probing = self._probing = in_daemon_thread(self._link_probe.probe, set(suspects) - {self.settings.slot})
+        probing = self._link_probe.probe(set(suspects) - {self.settings.slot})
         while not self.replica_group.all(bool(runtime.wait([probing], _POLL_S).done)):
             self._hooks.on_quorum_wait()
         if has_waited := self._wait_while_cut_off():

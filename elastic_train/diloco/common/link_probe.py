@@ -24,18 +24,30 @@ class LinkProbe:
         self._report = report
         self._unreached: tuple[int, ...] = ()
         self._is_watching = False
+        self._first_round: runtime.Future[None] | None = None
         self._lock = runtime.Lock()
         self._closed = runtime.Event()
 
-    def probe(self, slots: Collection[int]) -> None:
-        """Probe these slots now. A thread goes on with those that do not answer, also through their restarts."""
+    @property
+    def is_in_first_round(self) -> bool:
+        return self._first_round is not None and not self._first_round.done()
+
+    def probe(self, slots: Collection[int]) -> runtime.Future[None]:
+        """Begin to probe these slots, and return the end of the first round.
+
+        A thread goes on with those that do not answer, also through their restarts.
+        """
+        self._first_round = in_daemon_thread(self._begin, slots)
+        return self._first_round
+
+    def close(self) -> None:
+        self._closed.set()
+
+    def _begin(self, slots: Collection[int]) -> None:
         with self._lock:
             if self._probe({*slots, *self._unreached}) and not self._is_watching:
                 self._is_watching = True
                 runtime.Thread(target=self._watch, name="link probe", daemon=True).start()
-
-    def close(self) -> None:
-        self._closed.set()
 
     def _watch(self) -> None:
         while not self._closed.wait(_PERIOD_S):

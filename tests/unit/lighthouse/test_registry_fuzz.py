@@ -44,7 +44,7 @@ REQUESTS = {
     "/confirm": HOLDING,
     "/vote": HOLDING | {"commit": [4, 8], "parent": [3, 7], "participants": 1, "state_hash": -5, "gives_up": False},
     "/waiting": {"member": [1, 2], "rank": 0, "waited_s": 2.5, "quorum": 5},
-    "/holders": {},
+    "/commit_log": {},
     "/links": {"member": [1, 2], "rank": 0, "unreached": [0]},
     "/cut_off": MEMBER,
     "/quorum": {"key": 7, "absent": [1]},

@@ -37,14 +37,14 @@ def network(monkeypatch):
 
 
 def test_peers_that_answer_are_probed_once(network):
-    network.probe.probe(range(70))
+    network.probe.probe(range(70)).result()
     assert (sorted(network.probed), network.reports, watchers()) == (list(range(70)), [()], [])
 
 
 def test_a_broken_link_is_reported_at_once_and_again_until_it_returns(network):
     for _ in range(2):
         network.broken, network.probed, network.reports = {2, 3}, [], []
-        network.probe.probe([3, 1, 2])
+        network.probe.probe([3, 1, 2]).result()
         assert network.reports[0] == (2, 3)
         network.broken = {3}
         wait_until(lambda: network.reports.count((3,)) > 1)
@@ -55,14 +55,14 @@ def test_a_broken_link_is_reported_at_once_and_again_until_it_returns(network):
 
 def test_a_later_probe_keeps_the_links_that_are_still_broken_and_starts_no_second_thread(network):
     network.broken = {1, 2}
-    network.probe.probe([1])
-    network.probe.probe([2])
+    network.probe.probe([1]).result()
+    network.probe.probe([2]).result()
     assert (network.reports[-1], len(watchers())) == ((1, 2), 1)
 
 
 def test_a_report_is_repeated_until_the_registry_has_it(network):
     network.has_registry = False
-    network.probe.probe([1])
+    network.probe.probe([1]).result()
     wait_until(lambda: len(network.reports) > 2)
     network.has_registry = True
     wait_until(lambda: not watchers())
@@ -71,5 +71,6 @@ def test_a_report_is_repeated_until_the_registry_has_it(network):
 def test_silent_peers_are_waited_for_at_the_same_time():
     together = threading.Barrier(3, timeout=30.0)
     reports = []
-    LinkProbe(lambda slot: together.wait() >= 0, lambda unreached: not reports.append(unreached)).probe([1, 2, 3])
+    probe = LinkProbe(lambda slot: together.wait() >= 0, lambda unreached: not reports.append(unreached))
+    probe.probe([1, 2, 3]).result()
     assert reports == [()]

@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
-from elastic_train.diloco.common.connections import Connections
+from elastic_train.diloco.common.link_probe import LinkProbe
 from elastic_train.diloco.gradients.engine import GradientEngine
 from elastic_train.diloco.gradients.model_state import WHOLE
 from elastic_train.events import EventWriter
@@ -104,7 +104,7 @@ def play_with_a_writer_that_dies_before_its_event(schedule, wrong_config_in):
 
 def play_with_silent_probes(schedule):
     """Play as if a replica hung for as long as it probes."""
-    with patch.object(Connections, "_probing", property(lambda _: None, lambda *_: None), create=True):
+    with patch.object(LinkProbe, "is_in_first_round", False):
         return play(schedule)
 
 
