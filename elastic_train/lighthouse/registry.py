@@ -87,7 +87,10 @@ class Registry:
         self._missing: dict[int, set[int]] = {}
         """By the keys of the last quorums."""
         self._late_in: dict[tuple[int | None, CommitId | None], set[int]] = {}
-        """By attempt: its quorum, and the last commit of that quorum, as a standing one makes many."""
+        """By attempt: its quorum, and the head if that quorum has made it, as a standing one makes many commits.
+
+        Only the first attempt's entry outlasts another quorum's commit. Later attempts have connections that close.
+        """
         self._links = BrokenLinks()
         self._donors = Donors()
         self._lock = runtime.Lock()
