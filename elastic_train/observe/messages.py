@@ -279,7 +279,7 @@ def spike_message(spike: Spike, run_state: RunState) -> str:
 
 
 def incidents(run_state: RunState, latest: int) -> list[str]:
-    """Describe the `latest` splits, spikes of the loss and fences, and what went wrong before a resume."""
+    """Describe the `latest` splits, spikes and fences, losses of the Lighthouse, and troubles before a resume."""
     learning = run_state.learning
     # A fence may be the only sign of a split, so other fences must not displace it.
     fences = [fence for fence in learning.fences if fence.cause == "split"][-latest:]
@@ -293,6 +293,8 @@ def incidents(run_state: RunState, latest: int) -> list[str]:
         splits=len(learning.splits) - len(splits),
     ):
         lines.append(f"the log has more: {more}")
+    if losses := run_state.lighthouse_losses:
+        lines.append(f"the sync coordinator was lost {'once' if losses == 1 else f'{losses} times'}")
     if learning.earlier is not None and (before := troubles(**learning.earlier.counts())):
         lines.append(f"before the run was resumed: {before}")
     return [printable(line) for line in lines]

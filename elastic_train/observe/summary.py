@@ -99,7 +99,7 @@ def _times(run_state: RunState) -> list[str]:
 def _recoveries(run_state: RunState) -> list[str]:
     recoveries = run_state.recoveries
     if not recoveries:
-        if run_state.learning.has_incidents or run_state.status == "failed":
+        if run_state.has_incidents or run_state.status == "failed":
             return []
         return ["nothing failed" if run_state.resumed_from is None else "no failure since the run was resumed"]
     lines = [f"{messages.troubles(failures=len(recoveries), drains=run_state.drains)}:"]

@@ -335,11 +335,6 @@ class Learning:
         """How often the run has split. A fence proves one split, even if the controller saw none."""
         return len(self.splits) or int(any(fence.cause == "split" for fence in self.fences))
 
-    @property
-    def has_incidents(self) -> bool:
-        """Whether this log has a fence, a spike or a split."""
-        return bool(self.fences or self.spikes or self.splits)
-
     def resume_from(self, earlier: LearningHistory) -> None:
         """Put the runs before a resume in front of this one."""
         self.earlier = earlier

@@ -65,6 +65,7 @@ class RunState:
         self.retired: dict[int, str] = {}
         self.checkpoint: CheckpointRecord | None = None
         self.sync_retries = 0
+        self.lighthouse_losses = 0
         self.is_echo = False
         """Whether the last event only repeated an event of another rank or replica."""
         self.tokens_before: int | None = 0
@@ -108,6 +109,12 @@ class RunState:
     def drains(self) -> int:
         """How many of `recoveries` are of drains."""
         return sum(recovery.is_drain for recovery in self.recoveries)
+
+    @property
+    def has_incidents(self) -> bool:
+        """Whether this log has a fence, a spike, a split or a loss of the Lighthouse."""
+        learning = self.learning
+        return bool(learning.fences or learning.spikes or learning.splits or self.lighthouse_losses)
 
     @property
     def first_loss(self) -> float | None:
@@ -350,6 +357,9 @@ class RunState:
         slot.on_committed(sync)
         self._recoveries.charge_wait(slot.view, sync, sync.wait_s + slot.retry_s, self.outer_step)
         slot.retry_s = 0.0
+
+    def _on_lighthouse_lost(self, t: float, event: Record) -> None:
+        self.lighthouse_losses += 1
 
     def _on_sync_retried(self, t: float, event: Record) -> None:
         self.sync_retries += 1

@@ -178,6 +178,21 @@ def test_a_resumed_run_leads_with_its_held_out_loss_from_the_start(page: Page, r
         expect(page.locator("main")).not_to_contain_text("Nothing has failed")
 
 
+@pytest.mark.slow
+def test_a_lost_sync_coordinator_ends_the_calm(page: Page, run_dir: Path) -> None:
+    expect.set_options(timeout=PATIENCE_MS)
+    log = LineFile(run_dir / "events.jsonl")
+    log.append(walkthrough.event(0.0, "run_started", replicas=2, steps=100) | {"seq": 0})
+    with dashboard(run_dir) as address:
+        page.goto(address)
+        expect(page.locator("#recoveries")).to_have_text("Nothing has failed.")
+
+        log.append(walkthrough.event(1.0, "lighthouse_lost", cause="signal") | {"seq": 1})
+        log.close()
+        expect(page.locator("#incidents")).to_have_text("The sync coordinator was lost once")
+        expect(page.locator("#recoveries")).to_have_text("No replica had to restart.")
+
+
 def colours(page: Page, ink: str = "") -> int:
     """How many colours fill more than a few pixels of the lanes. With `ink`, only that one counts."""
     script = """(canvas, wanted) => {

@@ -108,7 +108,7 @@ class PageState:
         run_state = self.history.run_state
         learning = run_state.learning
         evaluated = (len(learning.validations), run_state.validation)
-        incidents = (len(learning.fences), len(learning.splits), *learning.spikes)
+        incidents = (len(learning.fences), len(learning.splits), run_state.lighthouse_losses, *learning.spikes)
         events = (tuple(run_state.recoveries), len(run_state.faults), evaluated, incidents)
         if events != self._past:
             self._past = events

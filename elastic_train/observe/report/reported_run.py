@@ -62,9 +62,9 @@ class Run:
 
     @property
     def is_calm(self) -> bool:
-        """Whether the run had no failure, injected fault, fence, split or spike of the loss."""
+        """Whether the run had no failure, injected fault or incident."""
         run_state = self.history.run_state
-        return not (run_state.recoveries or run_state.faults or run_state.learning.has_incidents)
+        return not (run_state.recoveries or run_state.faults or run_state.has_incidents)
 
     @property
     def start(self) -> float:

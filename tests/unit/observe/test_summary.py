@@ -88,6 +88,14 @@ def test_a_run_without_failures_says_so() -> None:
     assert "nothing failed" in summary_lines(RunState.of(log))
 
 
+@pytest.mark.parametrize(("losses", "words"), [(1, "once"), (3, "3 times")])
+def test_a_lost_sync_coordinator_is_named_although_no_replica_failed(losses, words) -> None:
+    log = [event(0.0, "run_started", replicas=1), *[event(1.0, "lighthouse_lost", cause="signal")] * losses]
+    lines = summary_lines(RunState.of([*log, event(2.0, "run_finished", status="succeeded")]))
+    assert f"the sync coordinator was lost {words}" in lines
+    assert "nothing failed" not in lines
+
+
 @pytest.mark.parametrize(
     ("resumable", "line"),
     [(True, "last checkpoint: step-40 (step 40)"), (False, "final weights: step-40 (step 40, not resumable)")],

@@ -171,7 +171,7 @@ export function drawRecoveries(model, all) {
   const list = at("recoveries"), latest = [...model.recoveries].reverse(), shown = all ? latest : latest.slice(0, FIRST);
   const longest = Math.max(...shown.map((recovery) => Math.max(0, ...Object.values(recovery.phases))), 1);
   list.replaceChildren(...shown.map((recovery) => recoveryItem(recovery, model, longest)));
-  const isCalm = !model.fences.length && !model.spikes.length && !model.splits.length;
+  const isCalm = !model.sentences.incidents.length;
   const none = `${isCalm && !model.run.first_step ? "Nothing has failed" : "No replica had to restart"}${model.run.first_step ? " since the run was resumed" : ""}.`;
   if (!shown.length) list.append(make("li", none, "none"));
   at("more").hidden = all || latest.length <= FIRST;
