@@ -90,11 +90,11 @@ class Rates:
 
 
 MEASURED = Rates(
-    pseudo_gradient=1.59,
-    gloo=3.64,
-    codecs={"none": 0.0, "bf16": 2.47, "int8": 3.44, "int4": 3.83},
-    outer_step=3.22,
-    new_parameters=1.24,
+    pseudo_gradient=1.53,
+    gloo=3.43,
+    codecs={"none": 0.0, "bf16": 2.2, "int8": 2.97, "int4": 3.51},
+    outer_step=2.94,
+    new_parameters=1.23,
 )
 """The ``rates`` of the benchmark ``sync`` in docs/measurements.json, which names the processor."""
 MEASURED_GRADIENTS = replace(MEASURED, outer_step=0.0)

@@ -8,7 +8,7 @@ from elastic_train.config.model.schema import shape_of
 from elastic_train.tools.planning.averaging import advice, diloco_cost, failure_text, gradient_cost
 from elastic_train.tools.planning.memory import Item, memory_of
 from elastic_train.tools.planning.plan import plan_lines
-from elastic_train.tools.planning.traffic import traffic_of
+from elastic_train.tools.planning.traffic import MEASURED, traffic_of
 from tests.support.paths import CONFIGS
 
 EXAMPLE = CONFIGS / "llama3_8b_slurm_h100_gradients.toml"
@@ -95,8 +95,9 @@ def test_without_overlap_the_whole_exchange_adds_to_a_step():
 
 
 def test_gloo_limits_a_fast_link():
-    # 3.64 ns for every 4 of 7 bytes, over 4 connections.
-    assert gradient_cost(config(diloco__backend="gloo")).whole_s(3200) == pytest.approx(SHARD * 3.64e-9 * 7 / 4 / 4)
+    # Its measured nanoseconds for every 4 of 7 bytes, over 4 connections.
+    expected_s = SHARD * MEASURED.gloo * 1e-9 * 7 / 4 / 4
+    assert gradient_cost(config(diloco__backend="gloo")).whole_s(3200) == pytest.approx(expected_s)
 
 
 def test_the_deciding_link_is_where_gradients_keep_four_fifths_of_the_speed():
