@@ -65,6 +65,8 @@ class Replica:
     ranks: dict[int, Rank] = field(default_factory=dict)
     states: dict[int, State] = field(default_factory=dict)
     """By rank."""
+    voting: set[int] = field(default_factory=set)
+    """The ranks that have come to a vote since they got their state."""
     struck_until: float = -1.0
     """Until when a fault may cost it its state: for good after a kill, and after a long pause until that is noticed."""
     is_given_up: bool = False
@@ -119,6 +121,15 @@ class Replica:
         return not self.is_written_off and not any(rank.process.is_orphan for rank in self.ranks.values())
 
 
+class _InTransit(NamedTuple):
+    """A commit whose last holder has ended, and which other participants will take once they have their answer."""
+
+    state: State
+    voters: list[Replica]
+    loss: Broken
+    """Raised if none of them does."""
+
+
 class Promises:
     """Each method raises ``Broken``."""
 
@@ -145,6 +156,7 @@ class Promises:
         self._has_lost_updates = False
         self._lost_states: dict[tuple[object, int], State] = {}
         """The latest state with which a replica has ended, by run attempt."""
+        self._in_transit: list[_InTransit] = []
 
     @property
     def count(self) -> int:
@@ -156,6 +168,9 @@ class Promises:
         replica = self.replicas.setdefault((incarnation.run_dir, incarnation.slot, incarnation.number), Replica())
         replica.ranks[rank.number] = rank
         return replica
+
+    def on_vote(self, rank: Rank) -> None:
+        self.replica_of(rank).voting.add(rank.number)
 
     def on_sync(self, rank: Rank, sync: Sync | None) -> State:
         assert rank.loop is not None
@@ -184,6 +199,8 @@ class Promises:
             self._states[key] = self._new_state(shard, key[1], counted, rows, before if is_commit else None)
         state = replica.states[rank.number] = self._states[key]
         replica.has_dropped = False
+        replica.voting.discard(rank.number)
+        self._check_in_transit()
         if replica.was_behind and not replica.must_leave:
             replica.was_behind, replica.caught_up_at = False, KERNEL.now
         self._note_if_behind(replica)
@@ -206,10 +223,19 @@ class Promises:
             self._note_if_behind(other)
         if replica.is_struck and not any(rank.process.is_alive for rank in replica.ranks.values()):
             replica.strike()
+        replica.voting.clear()
+        self._check_in_transit()
         if replica.is_struck or any(self._seems_to_have(other, state, replica) for other in self.replicas.values()):
             return
         if self._stored_step() < state.outer_step:
-            raise Broken("no_commit_is_lost", f"{replica} {how}, and no other and no checkpoint has its {state}")
+            loss = Broken("no_commit_is_lost", f"{replica} {how}, and no other and no checkpoint has its {state}")
+            voters = [
+                other
+                for other in self.replicas.values()
+                if other.voting and other.held is not None and other.held.outer_step == state.outer_step - 1
+            ]
+            self._in_transit.append(_InTransit(state, voters, loss))
+            self._check_in_transit()
 
     def on_failure_detected(self, replica: Replica, cause: str) -> None:
         replica.has_failed = True
@@ -240,6 +266,18 @@ class Promises:
                 raise Broken(
                     "one_model", f"replica {rank} has aborted outer step {outer_step}, which {other} has committed"
                 )
+
+    def _check_in_transit(self) -> None:
+        """Check that each such commit has arrived or still may, unless a fault has struck one of its voters."""
+        commits, self._in_transit = self._in_transit, []
+        for commit in commits:
+            states = (state for voter in commit.voters for state in voter.states.values())
+            if any(state.descends_from(commit.state) for state in states):
+                continue
+            if any(voter.voting for voter in commit.voters):
+                self._in_transit.append(commit)
+            elif not any(voter.is_struck for voter in commit.voters):
+                raise commit.loss
 
     def _may_be_unnoticed(self, at: float) -> bool:
         """Return whether the controller may not know yet what happened at that time."""

@@ -358,6 +358,7 @@ class World(logging.Handler):
     def on_point(self, rank: Rank, point: str) -> None:
         if point == "vote":
             self._voting.add(rank)
+            self.promises.on_vote(rank)
         self._injector.on_point(rank, point)
 
     def on_sync(self, rank: Rank, sync: Sync | None) -> None:

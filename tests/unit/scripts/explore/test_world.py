@@ -6,6 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
+from elastic_train.diloco.common.commit import Committer
 from elastic_train.diloco.common.link_probe import LinkProbe
 from elastic_train.diloco.gradients.engine import GradientEngine
 from elastic_train.diloco.gradients.model_state import WHOLE
@@ -36,6 +37,19 @@ CUT_WITH_A_SHORT_WINDOW = Schedule(
     Settings(replicas=4, steps=2, sync_every=1, grace_s=0.3, prepare_groups=True, step_s=0.02, chunk_s=0.2),
     (Fault(kind=Kind.CUT, slot=3, seconds=13.77, peers=(1,), outer_step=0, point="voted", watched=3),),
 )
+
+FROZEN_VOTER = Schedule(
+    66570,
+    Settings(
+        replicas=3, ranks=2, hosts=2, steps=5, sync_every=1, grace_s=0.3, gradient_steps=5, has_default_timeouts=True
+    ),
+    (
+        Fault(kind=Kind.SLOW, slot=1, seconds=3.3, outer_step=0, point="step", watched=1),
+        Fault(kind=Kind.CUT, slot=2, seconds=30.0, peers=(CONTROLLER, 1), point="commit", watched=2, skips=1),
+        Fault(kind=Kind.PAUSE, seconds=13.5),
+    ),
+)
+"""Replica 1 is late. Replica 0 has no answer to its vote when replica 2, which has the commit, is ended."""
 
 
 def late_replica_dies(*, after_s):
@@ -105,6 +119,20 @@ def play_with_a_writer_that_dies_before_its_event(schedule, wrong_config_in):
 def play_with_silent_probes(schedule):
     """Play as if a replica hung for as long as it probes."""
     with patch.object(LinkProbe, "is_in_first_round", False):
+        return play(schedule)
+
+
+def play_with_a_voter_that_fails_after_a_long_wait(schedule):
+    vote = Committer.vote
+
+    def vote_or_fail(committer, attempt, rank_hash):
+        began = KERNEL.now
+        result = vote(committer, attempt, rank_hash)
+        if KERNEL.now > began + 10.0:
+            raise RuntimeError("it does not take its commit")
+        return result
+
+    with patch.object(Committer, "vote", vote_or_fail):
         return play(schedule)
 
 
@@ -513,6 +541,21 @@ def test_the_ranks_of_a_lost_replica_write_a_commit_that_a_late_member_has_misse
 
     assert outcome.violations == []
     assert any("this rank stops training" in line for line in outcome.lines())
+
+
+def test_a_commit_is_not_lost_while_a_frozen_voter_can_still_take_it(in_own_process):
+    outcome = in_own_process(play, FROZEN_VOTER)
+
+    assert (outcome.violations, named(outcome, "run_restored")) == ([], [])
+    (taken,) = [line for line in outcome.lines() if " 0.0 committed: outer step 2 (model 2)" in line]
+    assert float(taken.split()[0]) > 13.5
+
+
+def test_a_commit_is_lost_if_that_voter_does_not_take_it(in_own_process):
+    (violation,) = in_own_process(play_with_a_voter_that_fails_after_a_long_wait, FROZEN_VOTER).violations
+
+    assert violation.promise == "no_commit_is_lost"
+    assert violation.text.startswith("replica 2.0 has ended")
 
 
 def test_a_replica_that_probes_a_broken_link_is_not_late(in_own_process):
