@@ -84,7 +84,7 @@ class Replica:
     was_behind: bool = False
     """Whether it lacks a commit of a peer that has ended. From its drain on: whether it did, or seemed to."""
     caught_up_at: float | None = None
-    """When it last ceased to be behind."""
+    """When it last ceased to be behind, or the peers from which it has joined did."""
     has_failed: bool = False
     """Whether the controller has logged its failure."""
     held_up_since: float = -1.0
@@ -197,6 +197,8 @@ class Promises:
         is_new = key not in self._states
         if is_new:
             self._states[key] = self._new_state(shard, key[1], counted, rows, before if is_commit else None)
+        if not replica.states and replica.caught_up_at is None:
+            replica.caught_up_at = self._caught_up_with(self._states[key])
         state = replica.states[rank.number] = self._states[key]
         replica.has_dropped = False
         replica.voting.discard(rank.number)
@@ -282,6 +284,11 @@ class Promises:
     def _may_be_unnoticed(self, at: float) -> bool:
         """Return whether the controller may not know yet what happened at that time."""
         return KERNEL.now < max(at, self.controller_runs_at) + self._unnoticed_s
+
+    def _caught_up_with(self, state: State) -> float | None:
+        """Return when the holders of a state caught up, if all had to. A restore may be decided unaware of that."""
+        times = [other.caught_up_at for other in self.replicas.values() if state in other.states.values()]
+        return None if None in times else min(filter(None, times), default=None)
 
     def _note_if_behind(self, replica: Replica) -> None:
         if (lost := self._lost_states.get(replica.run_attempt)) is not None:

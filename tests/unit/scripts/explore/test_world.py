@@ -558,6 +558,19 @@ def test_a_commit_is_lost_if_that_voter_does_not_take_it(in_own_process):
     assert violation.text.startswith("replica 2.0 has ended")
 
 
+def test_a_restore_that_is_decided_as_the_last_holder_catches_up_loses_no_commit(in_own_process):
+    settings = Settings(steps=3, fragments=2, checkpoint_interval=1, step_s=0.02, build_s=0.01)
+    faults = (
+        Fault(kind=Kind.PAUSE, slot=1, seconds=1.55, outer_step=0, point="answered", watched=1),
+        Fault(kind=Kind.KILL, delay_s=1.54),
+    )
+
+    outcome = in_own_process(play, Schedule(77202, settings, faults))
+
+    assert outcome.violations == []
+    assert [event["outer_step"] for event in named(outcome, "heal_finished") + named(outcome, "run_restored")] == [1, 1]
+
+
 def test_a_replica_that_probes_a_broken_link_is_not_late(in_own_process):
     outcome = in_own_process(play, CUT_WITH_A_SHORT_WINDOW)
 
