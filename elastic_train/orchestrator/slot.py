@@ -77,6 +77,8 @@ class ReplicaSlot:
         """The last incarnation that was drained by the user, not by a preemption."""
         self._incarnation_number = -1
         self._failures: list[Failure] = []
+        self._released_in = -1
+        """The last incarnation that was let train or join."""
         self._failed_in = -1
         """The last incarnation whose failure was logged."""
         self._failure_in_save: ReplicaFailure | ReplicaActorLost | None = None
@@ -363,7 +365,9 @@ class ReplicaSlot:
     def _spare_orphans(self, lost: ReplicaActorLost) -> asyncio.Future[None] | None:
         """Return a task to await before a lost actor's ranks are killed. They may be alive, and write the state."""
         run_attempt, actor_group = self._run_attempt, self._hosts.actor_group
-        if lost.end is None or actor_group is None or self.slot not in run_attempt.holders:
+        # Not only a holder: the event of a finished heal may be lost with the actor, and so may those of later commits.
+        may_hold = self._released_in == self._incarnation_number != self._failed_in
+        if lost.end is None or actor_group is None or not may_hold:
             return None
         cause, isolated_at = lost.end.cause, self._hosts.isolated_at
         return spare_orphans_if_needed(
@@ -398,6 +402,7 @@ class ReplicaSlot:
             text = f"replica {self.slot} was not ready within orchestrator.start_timeout_s: it joins the others now"
             self._run.log.emit("note", text=text)
             return await self._join(actor_group, late=True)
+        self._released_in = incarnation.number
         run_attempt.holders.add(self.slot)
         run_attempt.members.add(self.slot)
         await run_attempt.barrier.arrive(self.slot)
@@ -408,6 +413,7 @@ class ReplicaSlot:
         """Train as a joiner, unless the others leave. They still serve their state, so it would train on alone."""
         if self._run_attempt.is_closing:
             return TrainResult.LEFT
+        self._released_in = self._incarnation_number
         return await actor_group.train(late)
 
     async def _wait_for_restore(self) -> None:

@@ -571,6 +571,26 @@ def test_a_restore_that_is_decided_as_the_last_holder_catches_up_loses_no_commit
     assert [event["outer_step"] for event in named(outcome, "heal_finished") + named(outcome, "run_restored")] == [1, 1]
 
 
+@pytest.mark.parametrize("steps", [12, 180], ids=["they have finished", "they train"])
+def test_joiners_write_as_orphans_though_the_events_of_their_heals_are_lost(in_own_process, steps):
+    settings = Settings(
+        replicas=3, steps=steps, sync_every=6, fragments=2, compression="int8", grace_s=0.3, restarts=0, snapshots=1
+    )
+    faults = (
+        Fault(kind=Kind.PAUSE, seconds=1.16, outer_step=3, point="step"),
+        Fault(kind=Kind.KILL, slot=1, point="commit", watched=1),
+        Fault(kind=Kind.PAUSE, slot=1, seconds=0.77, point="confirm", watched=1),
+        Fault(kind=Kind.KILL, slot=2),
+        Fault(kind=Kind.SLOW, seconds=29.86, point="commit"),
+        Fault(kind=Kind.PAUSE_CONTROLLER, seconds=5.94, delay_s=0.038),
+    )
+
+    outcome = in_own_process(play, Schedule(85160, replace(settings, step_s=0.02, build_s=0.3), faults))
+
+    assert (outcome.violations, named(outcome, "heal_finished")) == ([], [])
+    assert max(event["outer_step"] for event in named(outcome, "checkpoint_found") + named(outcome, "run_restored")) > 4
+
+
 def test_a_replica_that_probes_a_broken_link_is_not_late(in_own_process):
     outcome = in_own_process(play, CUT_WITH_A_SHORT_WINDOW)
 
