@@ -105,6 +105,13 @@ class Replica:
     def is_struck(self) -> bool:
         return self.is_damaged or KERNEL.now <= self.struck_until
 
+    def awaits(self, state: State, peer: Replica) -> bool:
+        """Return whether it has voted for that state of a peer, and has not taken it yet."""
+        commit, held, slot = peer.commit, self.held, next(iter(self.ranks.values())).incarnation.slot
+        if commit is None or held is None or not self.voting or self.run_attempt != peer.run_attempt:
+            return False
+        return commit.outer_step == state.outer_step == held.outer_step + 1 and slot in commit.participants
+
     def strike(self, until: float = math.inf) -> None:
         self.struck_until = max(self.struck_until, until)
 
@@ -231,11 +238,7 @@ class Promises:
             return
         if self._stored_step() < state.outer_step:
             loss = Broken("no_commit_is_lost", f"{replica} {how}, and no other and no checkpoint has its {state}")
-            voters = [
-                other
-                for other in self.replicas.values()
-                if other.voting and other.held is not None and other.held.outer_step == state.outer_step - 1
-            ]
+            voters = [other for other in self.replicas.values() if other.awaits(state, replica)]
             self._in_transit.append(_InTransit(state, voters, loss))
             self._check_in_transit()
 
@@ -286,9 +289,10 @@ class Promises:
         return KERNEL.now < max(at, self.controller_runs_at) + self._unnoticed_s
 
     def _caught_up_with(self, state: State) -> float | None:
-        """Return when the holders of a state caught up, if all had to. A restore may be decided unaware of that."""
+        """Return when the holders of a state caught up, if all have just done so: a restore may be under way."""
         times = [other.caught_up_at for other in self.replicas.values() if state in other.states.values()]
-        return None if None in times else min(filter(None, times), default=None)
+        recent = [at for at in times if at is not None and self._may_be_unnoticed(at)]
+        return min(recent, default=None) if recent == times else None
 
     def _note_if_behind(self, replica: Replica) -> None:
         if (lost := self._lost_states.get(replica.run_attempt)) is not None:
