@@ -152,9 +152,22 @@ class Restorer:
                 # still holds outer step 7, and the registry now lets it go on from there. It would train a second model
                 # beside the stored one, so the run restores although a replica holds a state.
                 await self._merge_all()
+                if await self._has_joiner_got_head(run_attempt):
+                    continue
                 lost = "the state of the last checkpoint"
                 if run_attempt.is_outdated() and (request := self._restore_request_for(lost)) is not None:
                     run_attempt.request_restore(request)
+
+    async def _has_joiner_got_head(self, run_attempt: RunAttempt) -> bool:
+        """Return whether the registry has confirmed the head to a joiner that still loads it, and to no known holder.
+
+        Those cannot commit then, so the run loses nothing by waiting for that joiner.
+        """
+        joiners = {slot.slot for slot in self._slots if slot.is_healing}
+        if not (joiners and self._run.config.diloco.traits.uses_registry):
+            return False
+        holders = set((await asyncio.to_thread(self._run.registry_client.fetch_holdings)).holders)
+        return bool(holders & joiners) and not holders & run_attempt.holders
 
     async def _save_last_commit(self, run_attempt: RunAttempt) -> None:
         """Wait until the replicas that still hold the state have left, and one of them has written it."""

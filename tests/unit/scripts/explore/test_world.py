@@ -591,6 +591,21 @@ def test_joiners_write_as_orphans_though_the_events_of_their_heals_are_lost(in_o
     assert max(event["outer_step"] for event in named(outcome, "checkpoint_found") + named(outcome, "run_restored")) > 4
 
 
+def test_a_joiner_that_still_loads_the_checkpoints_commit_spares_the_run_a_restore(in_own_process):
+    settings = Settings(replicas=3, ranks=2, hosts=2, steps=6, grace_s=0.3, checkpoint_interval=2, step_s=0.02)
+    faults = (
+        Fault(kind=Kind.PAUSE, rank=1, seconds=0.97, outer_step=0, point="step"),
+        Fault(kind=Kind.KILL, slot=2, rank=1, point="commit", watched=2),
+        Fault(kind=Kind.PAUSE, slot=2, rank=1, seconds=0.12, point="confirm", watched=2),
+        Fault(kind=Kind.KILL, slot=1, rank=1),
+    )
+
+    outcome = in_own_process(play, Schedule(88760, replace(settings, build_s=0.01), faults))
+
+    assert (outcome.violations, named(outcome, "run_restored")) == ([], [])
+    assert (2, 1) in [(event["replica"], event["outer_step"]) for event in named(outcome, "heal_finished")]
+
+
 def test_a_replica_that_probes_a_broken_link_is_not_late(in_own_process):
     outcome = in_own_process(play, CUT_WITH_A_SHORT_WINDOW)
 
