@@ -161,6 +161,15 @@ def test_json_status_has_steps_replicas_and_recoveries(run_dir: Path) -> None:
     assert (fields["validation_loss"], fields["validations"]) == (None, [])
 
 
+def test_json_status_counts_the_losses_of_the_sync_coordinator(run_dir: Path) -> None:
+    walkthrough.write(run_dir, upto=12.0)
+    assert json.loads(shown(run_dir, as_json=True))["lighthouse_losses"] == 0
+    lost = {"t": walkthrough.START + 12.0, "event": "lighthouse_lost", "cause": "signal"}
+    with (run_dir / "events.jsonl").open("a") as log:
+        log.write(2 * f"{json.dumps(lost)}\n")
+    assert json.loads(shown(run_dir, as_json=True))["lighthouse_losses"] == 2
+
+
 def test_links_and_folders_of_runs_are_followed(tmp_path: Path) -> None:
     walkthrough.write(tmp_path / "outputs" / "run-1")
     (tmp_path / "outputs" / "latest").symlink_to("run-1")
