@@ -124,9 +124,9 @@ async def _catch_up_with_registry(run: RunContext, run_attempt: RunAttempt) -> H
     With averaged gradients the log names only some commits. By it alone, a member that has the orphans' commit would
     seem to be behind their checkpoint, and the run would restore.
     """
-    if not (run.config.diloco.traits.uses_registry and run_attempt.holders - run_attempt.leaving):
+    if not run_attempt.holders - run_attempt.leaving:
         return Holdings()
-    holdings = await asyncio.to_thread(run.registry_client.fetch_holdings)
+    holdings = await run.fetch_holdings()
     staying_members = run_attempt.staying_members
     for slot, step in holdings.reported:
         if slot in staying_members:

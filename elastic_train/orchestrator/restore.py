@@ -164,9 +164,9 @@ class Restorer:
         Those cannot commit then, so the run loses nothing by waiting for that joiner.
         """
         joiners = {slot.slot for slot in self._slots if slot.is_healing}
-        if not (joiners and self._run.config.diloco.traits.uses_registry):
+        if not joiners:
             return False
-        holders = set((await asyncio.to_thread(self._run.registry_client.fetch_holdings)).holders)
+        holders = set((await self._run.fetch_holdings()).holders)
         return bool(holders & joiners) and not holders & run_attempt.holders
 
     async def _save_last_commit(self, run_attempt: RunAttempt) -> None:

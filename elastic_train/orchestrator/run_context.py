@@ -12,6 +12,7 @@ from elastic_train.clock import Clock
 from elastic_train.config import RunConfig
 from elastic_train.data.run_data import RunData
 from elastic_train.events import EventLog, Record
+from elastic_train.lighthouse.members import Holdings
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.machine_limits import usable_cores
 from elastic_train.net.tls import tls_of
@@ -95,3 +96,9 @@ class RunContext:
     def registry_client(self) -> RegistryClient:
         """The controller's registry client. Use it only after the registry has started."""
         return RegistryClient(self.registry, self.token, tls=tls_of(self.config.peer_ckpt))
+
+    async def fetch_holdings(self) -> Holdings:
+        """Return what the registry knows of the replicas' states; nothing if the run's engine does not use it."""
+        if not self.config.diloco.traits.uses_registry:
+            return Holdings()
+        return await asyncio.to_thread(self.registry_client.fetch_holdings)

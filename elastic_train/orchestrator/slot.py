@@ -402,7 +402,7 @@ class ReplicaSlot:
             text = f"replica {self.slot} was not ready within orchestrator.start_timeout_s: it joins the others now"
             self._run.log.emit("note", text=text)
             return await self._join(actor_group, late=True)
-        self._released_in = incarnation.number
+        self._released_in = self._incarnation_number
         run_attempt.holders.add(self.slot)
         run_attempt.members.add(self.slot)
         await run_attempt.barrier.arrive(self.slot)

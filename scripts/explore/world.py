@@ -184,7 +184,7 @@ class World(logging.Handler):
         self._violations: list[Violation] = []
         self._progress_at = 0.0
         self._newest_step = 0
-        self._voting: set[Rank] = set()
+        self._unsent_votes: set[Rank] = set()
         self._read_until = -1
         self._unreported: dict[int | None, int] = {}
 
@@ -357,7 +357,7 @@ class World(logging.Handler):
 
     def on_point(self, rank: Rank, point: str) -> None:
         if point == "vote":
-            self._voting.add(rank)
+            self._unsent_votes.add(rank)
             self.promises.on_vote(rank)
         self._injector.on_point(rank, point)
 
@@ -381,8 +381,8 @@ class World(logging.Handler):
             self.promises.on_doubt_aborted(rank, outer_step)
 
     def _on_sent(self, rank: Rank) -> None:
-        if rank in self._voting:
-            self._voting.remove(rank)
+        if rank in self._unsent_votes:
+            self._unsent_votes.remove(rank)
             self._injector.on_point(rank, "voted")
 
     def _lose_state(self, rank: Rank, how: str) -> None:
