@@ -126,7 +126,11 @@ class CommitLog:
 
     def holdings(self) -> Holdings:
         steps = {member.slot: report.commit.outer_step for member, report in self._reports.items() if report.commit}
-        return Holdings(tuple(sorted(member.slot for member in self.holders)), tuple(sorted(steps.items())))
+        return Holdings(
+            holders=tuple(sorted(member.slot for member in self.holders)),
+            reported=tuple(sorted(steps.items())),
+            head_step=0 if self.head is None else self.head.outer_step,
+        )
 
     def _has(self, commit: CommitId) -> bool:
         return self._commits.get(commit.outer_step) == commit

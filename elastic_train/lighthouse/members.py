@@ -156,6 +156,8 @@ class Holdings(NamedTuple):
     """As ``CommitLog.holders``; none while the head is not known."""
     reported: tuple[tuple[Slot, Count], ...] = ()
     """Each slot with the outer step that it has reported in this epoch, and so has for certain."""
+    head_step: Count = 0
+    """The outer step of the head that the ``holders`` have."""
 
 
 class LinkReport(NamedTuple):

@@ -148,26 +148,29 @@ class Restorer:
                 run_attempt.is_state_lost = True
                 return request
             if run_attempt.is_outdated():
-                # Say replicas 0 and 1 have gone on without the slow replica 2, saved outer step 8, and died. Replica 2
-                # still holds outer step 7, and the registry now lets it go on from there. It would train a second model
-                # beside the stored one, so the run restores although a replica holds a state.
-                await self._merge_all()
-                if await self._has_joiner_got_head(run_attempt):
-                    continue
-                lost = "the state of the last checkpoint"
-                if run_attempt.is_outdated() and (request := self._restore_request_for(lost)) is not None:
-                    run_attempt.request_restore(request)
+                await self._request_restore_if_outdated(run_attempt)
 
-    async def _has_joiner_got_head(self, run_attempt: RunAttempt) -> bool:
-        """Return whether the registry has confirmed the head to a joiner that still loads it, and to no known holder.
+    async def _request_restore_if_outdated(self, run_attempt: RunAttempt) -> None:
+        """Request a restore if a checkpoint is ahead of every living replica.
 
-        Those cannot commit then, so the run loses nothing by waiting for that joiner.
+        Say replicas 0 and 1 have gone on without the slow replica 2, saved outer step 8, and died. Replica 2 holds
+        outer step 3, and the registry lets it go on from there. A restore saves the work of five syncs. Safety does
+        not need it: should replica 2 pass outer step 8 first, its branch is the run's.
         """
+        await self._merge_all()
+        if await self._joiner_loads_stored_step(run_attempt):
+            await wait_for_joiners(self._run, self._slots, self._merge_all, lambda: not run_attempt.is_outdated())
+        lost = "the state of the last checkpoint"
+        if run_attempt.is_outdated() and (request := self._restore_request_for(lost)) is not None:
+            run_attempt.request_restore(request)
+
+    async def _joiner_loads_stored_step(self, run_attempt: RunAttempt) -> bool:
+        """Return whether the registry has confirmed the checkpoint's commit, or a later one, to a joiner."""
         joiners = {slot.slot for slot in self._slots if slot.is_healing}
         if not joiners:
             return False
-        holders = set((await self._run.fetch_holdings()).holders)
-        return bool(holders & joiners) and not holders & run_attempt.holders
+        holdings = await self._run.fetch_holdings()
+        return holdings.head_step >= run_attempt.stored_step and not joiners.isdisjoint(holdings.holders)
 
     async def _save_last_commit(self, run_attempt: RunAttempt) -> None:
         """Wait until the replicas that still hold the state have left, and one of them has written it."""

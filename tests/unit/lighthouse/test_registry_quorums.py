@@ -120,10 +120,10 @@ def test_a_member_stays_late_until_its_own_quorum_commits(quorum, late):
 def test_only_a_report_proves_a_replicas_step_and_it_does_so_while_the_head_is_unknown():
     registry = training(START, START, START)
     registry.vote(vote_of(registry, 0))
-    assert registry.holdings() == ((0,), ((0, 0), (1, 0), (2, 0)))
+    assert registry.holdings() == ((0,), ((0, 0), (1, 0), (2, 0)), 1)
     registry.record_ended(0, 0)
     join(registry, 2)
-    assert registry.holdings() == ((), ((2, 0),))
+    assert registry.holdings() == ((), ((2, 0),), 0)
 
 
 def test_the_heartbeats_for_a_late_member_end_so_that_the_last_expires_with_the_window():

@@ -10,6 +10,7 @@ import pytest
 
 from elastic_train.config import RunConfig
 from elastic_train.lifecycle import ReplicaState
+from elastic_train.lighthouse.members import Holdings
 from elastic_train.orchestrator.restart_policy import Failure, RequestRestore
 from elastic_train.orchestrator.restore import Restorer, last_checkpoint
 from elastic_train.orchestrator.run_attempt import RunAttempt
@@ -208,6 +209,55 @@ def test_a_survivor_whose_commit_is_heard_of_late_goes_on(tmp_path: Path) -> Non
         polls = survivor.polls
         await until(lambda: survivor.polls > polls + 1, within_s=END_S)
         assert (first.restore_request, survivor.state) == (None, ReplicaState.RUNNING)
+        restoring.cancel()
+
+    play(scenario)
+
+
+async def lose_the_checkpoints_writer(scene: RestoreScene, holdings: Holdings) -> RunAttempt:
+    """Replica 0 saves outer step 5, dies and heals. Replica 1 has outer step 3."""
+    run_attempt = await scene.begin()
+    scene.run.registry_client.fetch_holdings = lambda: holdings
+    run_attempt.outer_steps, run_attempt.saved_step = {1: 3}, 5
+    scene.slots[0].last_failure, scene.slots[0].is_healing = failure(0), True
+    run_attempt.holders.discard(0)
+    return run_attempt
+
+
+@pytest.mark.parametrize(
+    ("holdings", "healing_s"),
+    [
+        pytest.param(Holdings((0,), head_step=4), 2 * END_S, id="its head is older than the checkpoint"),
+        pytest.param(Holdings((2,), head_step=5), 2 * END_S, id="it does not have the head"),
+        pytest.param(Holdings(), 2 * END_S, id="the registry is silent"),
+        pytest.param(Holdings((0,), head_step=5), 0.0, id="its time is up"),
+    ],
+)
+def test_a_joiner_does_not_hold_a_restore_up(tmp_path: Path, monkeypatch, holdings, healing_s) -> None:
+    monkeypatch.setattr("elastic_train.orchestrator.drain._HEALING_S", healing_s)
+
+    async def scenario() -> None:
+        scene = RestoreScene(tmp_path)
+        restoring = scene.start_restorer()
+        run_attempt = await lose_the_checkpoints_writer(scene, holdings)
+        await until(lambda: run_attempt.restore_request is not None, within_s=END_S)
+        restoring.cancel()
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("head_step", [5, 6])
+def test_a_joiner_that_loads_the_checkpoints_commit_or_a_later_one_is_awaited(tmp_path: Path, head_step) -> None:
+    async def scenario() -> None:
+        scene, merges = RestoreScene(tmp_path), []
+        restoring, survivor = scene.start_restorer(), scene.slots[1]
+        run_attempt = await lose_the_checkpoints_writer(scene, Holdings((0,), head_step=head_step))
+        scene.on_merge = lambda: merges.append(None)
+        await until(lambda: len(merges) > 2 or run_attempt.restore_request is not None, within_s=END_S)
+        run_attempt.holders.add(0)
+        run_attempt.outer_steps[0], polls = head_step, survivor.polls
+        await until(lambda: survivor.polls > polls + 1 or run_attempt.restore_request is not None, within_s=END_S)
+        assert run_attempt.restore_request is None
         restoring.cancel()
 
     play(scenario)

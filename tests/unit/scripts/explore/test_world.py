@@ -591,19 +591,44 @@ def test_joiners_write_as_orphans_though_the_events_of_their_heals_are_lost(in_o
     assert max(event["outer_step"] for event in named(outcome, "checkpoint_found") + named(outcome, "run_restored")) > 4
 
 
-def test_a_joiner_that_still_loads_the_checkpoints_commit_spares_the_run_a_restore(in_own_process):
-    settings = Settings(replicas=3, ranks=2, hosts=2, steps=6, grace_s=0.3, checkpoint_interval=2, step_s=0.02)
+def joiner_stalls_as_its_donor_dies(*, stall_s, late_s=0.97, dies_at=None, **settings):
+    """Replica 0 is late. Replica 2 restarts, and stalls with a copy. Replica 1 writes a checkpoint, and dies."""
+    settings = {"steps": 6, "checkpoint_interval": 2} | settings
     faults = (
-        Fault(kind=Kind.PAUSE, rank=1, seconds=0.97, outer_step=0, point="step"),
+        Fault(kind=Kind.PAUSE, rank=1, seconds=late_s, outer_step=0, point="step"),
         Fault(kind=Kind.KILL, slot=2, rank=1, point="commit", watched=2),
-        Fault(kind=Kind.PAUSE, slot=2, rank=1, seconds=0.12, point="confirm", watched=2),
-        Fault(kind=Kind.KILL, slot=1, rank=1),
+        Fault(kind=Kind.PAUSE, slot=2, rank=1, seconds=stall_s, point="confirm", watched=2),
+        Fault(kind=Kind.KILL, slot=1, rank=1, outer_step=dies_at),
+    )
+    return Schedule(
+        88760, Settings(replicas=3, ranks=2, hosts=2, grace_s=0.3, step_s=0.02, build_s=0.01, **settings), faults
     )
 
-    outcome = in_own_process(play, Schedule(88760, replace(settings, build_s=0.01), faults))
+
+def test_a_joiner_that_still_loads_the_checkpoints_commit_spares_the_run_a_restore(in_own_process):
+    outcome = in_own_process(play, joiner_stalls_as_its_donor_dies(stall_s=0.12))
 
     assert (outcome.violations, named(outcome, "run_restored")) == ([], [])
     assert (2, 1) in [(event["replica"], event["outer_step"]) for event in named(outcome, "heal_finished")]
+
+
+@pytest.mark.parametrize(
+    ("settings", "within_s"),
+    [
+        pytest.param({}, 15, id="with the checkpoint's commit"),
+        pytest.param(
+            {"late_s": 3, "dies_at": 13, "steps": 40, "checkpoint_interval": 10, "has_default_timeouts": True},
+            8,
+            id="with an older one",
+        ),
+    ],
+)
+def test_a_joiner_that_hangs_does_not_keep_the_run_from_its_checkpoint(in_own_process, settings, within_s):
+    outcome = in_own_process(play, joiner_stalls_as_its_donor_dies(stall_s=600, **settings))
+
+    assert outcome.violations == []
+    (restored,) = named(outcome, "run_restored")
+    assert restored["t"] - outcome.events[0]["t"] < within_s
 
 
 def test_a_replica_that_probes_a_broken_link_is_not_late(in_own_process):
