@@ -25,6 +25,8 @@ PREEMPTED = "a process of it was told to end, by SIGTERM"
 ASKED_TO_LEAVE = "it was asked to leave, from outside"
 """The ``error`` of a replica that left in order, on a scheduler's notice or at the user's request. Readers of logs tell
 a drain from a failure by these exact words. A replica that died on its way out has more words after them."""
+SUPERVISOR = "its supervising process"
+"""The ``error`` begins with this if the ReplicaActor has failed, and not a rank."""
 
 
 @dataclass(frozen=True)
@@ -124,6 +126,18 @@ _RUN = {
         console=("all replicas restore the checkpoint",),
         remedy="If [no replica was left](recovery.md#when-no-replica-is-left), read the failures before it. A "
         "shorter `checkpoint.interval` loses less.",
+    ),
+    "syncs_lost": EventType(
+        "with DiLoCo, all replicas that had the last syncs have died, and a late one has made the first of them anew; "
+        "those outer steps are in the log twice, and the later commits count",
+        {
+            "outer_step": "the last that was kept",
+            "inner_step": "of that outer step",
+            "lost_with": "a slot that had the next one",
+        },
+        console=("the run has gone back to step",),
+        remedy="This is [the risk of a grace window](recovery.md#slow-and-hung-replicas). A higher "
+        "`lighthouse.min_replicas` makes it rarer.",
     ),
     "run_split": EventType(
         "two living replicas have committed different models at one outer step; once for each split",

@@ -356,7 +356,7 @@ _NAMES_BY_CHECK: Mapping[Check, str] = {
     _integer(1, 2**63 - 1): "total_bytes procs_per_replica commits",
     _list_of(_is_count): "pids",
     _is_bytes_by_slot: "donor_bytes",
-    _is_slot: "replica",
+    _is_slot: "replica lost_with",
     _list_of(_is_slot): "participants donors rank_donors peers late",
     lambda value: _integer(1, REPLICA_LIMIT)(value) or _list_of(_is_slot)(value): "replicas",
     lambda value: isinstance(value, bool): "standby out_of_memory resumable cached",

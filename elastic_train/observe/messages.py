@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import PurePath
 
-from elastic_train.event_types import IMPORT_WAIT, LINK_WAIT, PREEMPTED
+from elastic_train.event_types import IMPORT_WAIT, LINK_WAIT, PREEMPTED, SUPERVISOR
 from elastic_train.events import Record
 from elastic_train.observe import headline, vocabulary
 from elastic_train.observe.terminal import printable
@@ -229,7 +229,9 @@ def failure_message(recovery: Recovery) -> str:
     if recovery.is_drain:
         return f"{where} was drained{when}{', as it was told to end (SIGTERM)' * (recovery.detail == PREEMPTED)}"
     record_text = f", while it read {recovery.record}" if recovery.record else ""
-    return f"{where} failed{when}: {cause(recovery.cause, recovery.detail)}{record_text}"
+    # With other causes, the detail has these words.
+    subject = f"{SUPERVISOR} was " if recovery.is_supervisor and recovery.cause == "signal" else ""
+    return f"{where} failed{when}: {subject}{cause(recovery.cause, recovery.detail)}{record_text}"
 
 
 def fence_message(fence: FenceRecord) -> str:
@@ -279,7 +281,7 @@ def spike_message(spike: Spike, run_state: RunState) -> str:
 
 
 def incidents(run_state: RunState, latest: int) -> list[str]:
-    """Describe the `latest` splits, spikes and fences, losses of the Lighthouse, and troubles before a resume."""
+    """Describe the `latest` splits, spikes and fences, lost commits and Lighthouses, and troubles before a resume."""
     learning = run_state.learning
     # A fence may be the only sign of a split, so other fences must not displace it.
     fences = [fence for fence in learning.fences if fence.cause == "split"][-latest:]
@@ -293,11 +295,25 @@ def incidents(run_state: RunState, latest: int) -> list[str]:
         splits=len(learning.splits) - len(splits),
     ):
         lines.append(f"the log has more: {more}")
+    if steps := run_state.went_back_to:
+        how_often = f" {_times(len(steps))}, last" if len(steps) > 1 else ""
+        lines.append(f"the run went back{how_often} to step {steps[-1]}, as the syncs after it were lost")
     if losses := run_state.lighthouse_losses:
-        lines.append(f"the sync coordinator was lost {'once' if losses == 1 else f'{losses} times'}")
+        lines.append(f"the sync coordinator was lost {_times(losses)}")
     if learning.earlier is not None and (before := troubles(**learning.earlier.counts())):
         lines.append(f"before the run was resumed: {before}")
     return [printable(line) for line in lines]
+
+
+def catch_ups(run_state: RunState) -> list[str]:
+    """Say which replicas have missed syncs although they had not failed, in one line or none."""
+    if not (counts := run_state.catch_ups):
+        return []
+    return [f"{acting(sorted(counts), 'was', 'were')} left out of syncs and caught up, {_times(sum(counts.values()))}"]
+
+
+def _times(count: int) -> str:
+    return "once" if count == 1 else f"{count} times"
 
 
 def troubles(*, failures: int = 0, drains: int = 0, fences: int = 0, spikes: int = 0, splits: int = 0) -> str:
@@ -328,9 +344,9 @@ def is_detail(event: Record, run_state: RunState) -> bool:
 
 
 def _since_failure(event: Record, run_state: RunState) -> str | None:
-    """Describe the time since the replica's failure or drain; None if it had none, or had recovered before."""
+    """Describe the time since the replica's failure or drain; None if it had none, or that recovery is over."""
     recovery = run_state.recovery(event["replica"], event.get("incarnation", 0))
-    if recovery is None or recovery.is_over_before(event["t"]):
+    if recovery is None or recovery.is_over_before(event["t"]) or recovery.has_failed_before(event["t"]):
         return None
     return f"{seconds(event['t'] - recovery.t_origin)} after {'it left' if recovery.is_drain else 'its failure'}"
 
@@ -394,7 +410,7 @@ def _waiting(awaited: str, waiters: Sequence[tuple[int, Wait]], now: float | Non
 def waited(run_state: RunState) -> list[str]:
     """Describe the finished external waits, one sentence per thing waited for."""
     return [
-        f"replicas waited for {awaited_words(awaited)} {'once' if wait.times == 1 else f'{wait.times} times'}, "
+        f"replicas waited for {awaited_words(awaited)} {_times(wait.times)}, "
         f"{seconds(wait.seconds)} in all, {seconds(wait.longest_s)} at worst"
         for awaited, wait in run_state.waited.items()
         if awaited != IMPORT_WAIT
@@ -491,7 +507,8 @@ def _control(event: Record, run_state: RunState) -> str:
 
 def _sync_retried(event: Record, run_state: RunState) -> str:
     late = event.get("late")
-    reason = f"{slots(late)} kept the others waiting for diloco.grace_s" if late else cause(event["cause"])
+    who = "it" if late == [event["replica"]] else slots(late or ())
+    reason = f"{who} kept the others waiting for diloco.grace_s" if late else cause(event["cause"])
     return f"replica {event['replica']} tries the sync again after try {event['attempt']}: {reason}"
 
 
@@ -540,6 +557,13 @@ def _run_started(event: Record, run_state: RunState) -> str:
     return ": ".join(filter(None, [began, headline.subject(run_state)]))
 
 
+def _syncs_lost(event: Record, run_state: RunState) -> str:
+    return (
+        f"the run has gone back to step {event['inner_step']} and trains the later steps again: their syncs were lost "
+        f"with replica {event['lost_with']}, as no living replica had them"
+    )
+
+
 def _run_resumed(event: Record, run_state: RunState) -> str | None:
     losses = run_state.learning.held_out
     return None if losses is None else f"before the resume, the last held-out loss was {headline.loss_at(losses.last)}"
@@ -550,6 +574,7 @@ FORMATTERS: Mapping[str, Callable[[Record, RunState], str | None]] = {
     "run_resumed": _run_resumed,
     "run_degraded": lambda e, _: f"continuing with {replica_count(e['live'])}",
     "run_restored": lambda e, state: f"all replicas restore the checkpoint{_at(_step_of(e, state), 'of')}",
+    "syncs_lost": _syncs_lost,
     "run_split": lambda _, state: split_message(state.learning.splits[-1]),
     "run_finished": lambda e, _: f"run {e['status']}",
     "lighthouse_started": lambda e, _: "the sync coordinator has restarted" if e.get("restarts") else None,

@@ -204,6 +204,7 @@ def present(run_state: RunState, controller: Controller | None, now: float | Non
             "replicas": [_replica(view, run_state, now, is_gone) for view in run_state.replicas.values()],
             "waited": {awaited: dataclasses.asdict(waited) for awaited, waited in run_state.waited.items()},
             "retired": run_state.retired,
+            "went_back_to": run_state.went_back_to,
             "lighthouse_losses": run_state.lighthouse_losses,
             "checkpoint": None if run_state.checkpoint is None else dataclasses.asdict(run_state.checkpoint),
         }

@@ -26,6 +26,7 @@ def summary_lines(run_state: RunState) -> list[str]:
     lines = [
         *_outcome(run_state),
         *messages.waited(run_state),
+        *messages.catch_ups(run_state),
         *_recoveries(run_state),
         *messages.incidents(run_state, INCIDENTS_SHOWN),
         *_retired(run_state),

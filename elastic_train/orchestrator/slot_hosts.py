@@ -7,6 +7,7 @@ import logging
 import os
 from functools import partial
 
+from elastic_train.event_types import SUPERVISOR
 from elastic_train.orchestrator import visible_devices
 from elastic_train.orchestrator.actor_group import EmitEvent, ReplicaActorGroup
 from elastic_train.orchestrator.actor_handle import ReplicaActorHandle, ReplicaActorLost
@@ -133,7 +134,7 @@ class SlotHosts:
             cause=lost.end.cause if lost.end else "exception",
             rank=None,
             step=self.segments.step,
-            error=f"its supervising process {lost.end.error if lost.end else f'failed: {lost}'}",
+            error=f"{SUPERVISOR} {lost.end.error if lost.end else f'failed: {lost}'}",
             signal=lost.end.signal if lost.end else None,
             traceback=None if lost.end else str(lost.__cause__ or lost),
             detect_s=round(silence_s, 3),

@@ -1,7 +1,7 @@
 """Compares the hashes of each commit as they arrive, and logs ``run_split`` if living replicas hold two models.
 
 The protocol rules a split out, so this check only reports. The replicas mend one themselves, by a fence. If the first
-of two hashes is a dead replica's, the run has gone back to an earlier commit, which gets a note.
+of two hashes is a dead replica's, the run has gone back to an earlier commit, and this logs ``syncs_lost``.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class SplitCheck:
         if not self._suspects:
             self._has_suspects.clear()
         for outer_step in sorted({commit.outer_step for commit in commits}):
-            self._note_if_lost(outer_step)
+            self._log_if_lost(outer_step)
         for commit in commits:
             if is_dead(commit.replica, commit.incarnation):
                 continue
@@ -80,7 +80,7 @@ class SplitCheck:
                     self._report(rival, commit)
                     break
 
-    def _note_if_lost(self, outer_step: int) -> None:
+    def _log_if_lost(self, outer_step: int) -> None:
         """Say so if a sync of DiLoCo was made again. With averaged gradients that loses no tokens."""
         run, is_dead = self._run, self._run.registry_client.membership.is_dead
         schedule = schedule_of(run.config, run.run_attempt.checkpoint)
@@ -89,11 +89,8 @@ class SplitCheck:
         for lost, again in pairwise(self._hashes.versions(outer_step)):
             if lost[0].t >= self._made_again_at and all(is_dead(commit.replica, commit.incarnation) for commit in lost):
                 self._made_again_at = again[0].t
-                text = (
-                    f"the run has gone back to step {schedule.start(outer_step - 1)} and trains the later steps "
-                    f"again: their syncs were lost with replica {lost[0].replica}, as no living replica had them"
-                )
-                run.log.emit("note", text=text)
+                kept = outer_step - 1
+                run.log.emit("syncs_lost", outer_step=kept, inner_step=schedule.start(kept), lost_with=lost[0].replica)
 
     def _report(self, first: LoggedCommit, second: LoggedCommit) -> None:
         """Log a split, unless it is the last one: these two have not agreed since."""

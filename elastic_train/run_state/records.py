@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, NamedTuple, Self
 
-from elastic_train.event_types import ASKED_TO_LEAVE, PREEMPTED
+from elastic_train.event_types import ASKED_TO_LEAVE, PREEMPTED, SUPERVISOR
 from elastic_train.events import Record
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.run_state.timeline import DRAIN, EVALUATE, Timeline
@@ -430,6 +430,8 @@ class Recovery:
     """The signal's name or the error's last line."""
     is_drain: bool = False
     """Whether it left in order, because it was asked to. Views for people do not call that a failure."""
+    is_supervisor: bool = False
+    """Whether its ReplicaActor has failed, and not a rank."""
     rank: int | None = None
     step: int | None = None
     """The inner step at which it failed."""
@@ -474,6 +476,10 @@ class Recovery:
     def is_over_before(self, t: float) -> bool:
         """Return whether the new incarnation had joined and trained before `t`. A later heal follows a fence."""
         return self.t_joined is not None and self.t_first_step is not None and max(self.t_joined, self.t_first_step) < t
+
+    def has_failed_before(self, t: float) -> bool:
+        """Return whether the new incarnation had failed too. Ranks that have lost their ReplicaActor still log."""
+        return self.t_failed_again is not None and self.t_failed_again < t
 
     def phases(self) -> dict[str, float]:
         """Return the seconds from the failure to each milestone that was reached, earliest first."""
@@ -522,6 +528,7 @@ class RecoveryTracker:
             cause=event["cause"],
             detail=_detail(event),
             is_drain=is_drain(event),
+            is_supervisor=event.get("error", "").startswith(SUPERVISOR),
             rank=event.get("rank"),
             step=event.get("step"),
             host=event.get("host", ""),
@@ -536,7 +543,7 @@ class RecoveryTracker:
     def reach(self, key: IncarnationKey, milestone: str, t: float) -> None:
         """Record the first time that a recovery reached a milestone."""
         recovery = self.by_key.get(key)
-        if recovery is not None and getattr(recovery, milestone) is None:
+        if recovery is not None and getattr(recovery, milestone) is None and not recovery.has_failed_before(t):
             self.update(key, **{milestone: t})
 
     def update(self, key: IncarnationKey, **changes: Any) -> None:

@@ -66,6 +66,10 @@ class RunState:
         self.checkpoint: CheckpointRecord | None = None
         self.sync_retries = 0
         self.lighthouse_losses = 0
+        self.went_back_to: list[int] = []
+        """For each time that the run has lost commits, the inner step from which it went on."""
+        self.catch_ups: dict[int, int] = {}
+        """By slot, how often it has missed syncs while it trained, and has caught up."""
         self.is_echo = False
         """Whether the last event only repeated an event of another rank or replica."""
         self.tokens_before: int | None = 0
@@ -84,6 +88,7 @@ class RunState:
 
         self._keep_stretches = keep_stretches
         self._last_t = 0.0
+        self._restored_t = 0.0
         self._progress = Progress()
         self._slots: dict[int, SlotRecord] = {}
         self._recoveries = RecoveryTracker()
@@ -245,11 +250,15 @@ class RunState:
         self._advance_time(record["t"])
         slot, is_current = self._enter_incarnation(record)
         step = record["step"]
-        self.inner_step = max(self.inner_step, step)
+        # A reader may get the events first, and then steps that a restore has superseded.
+        is_superseded = record["t"] < self._restored_t
+        if not is_superseded:
+            self.inner_step = max(self.inner_step, step)
         loss = number(record, "loss")
         if loss is not None:
             self._first_loss.add(step, loss)
-            self._last_loss.add(step, loss)
+            if not is_superseded:
+                self._last_loss.add(step, loss)
         if is_current:
             slot.view = slot.view.after_step(record, self.procs_per_replica)
         self._note_progress(record["t"])
@@ -279,7 +288,9 @@ class RunState:
         self._on_run_restored(t, event)
 
     def _on_run_restored(self, t: float, event: Record) -> None:
-        self.outer_step = event["outer_step"]
+        if event["outer_step"] < self.outer_step and "inner_step" in event:
+            self.went_back_to.append(event["inner_step"])
+        self.outer_step, self._restored_t = event["outer_step"], t
         self.inner_step = event.get("inner_step", self.inner_step)
         self._progress = Progress()
         if self._last_loss.step is not None and self._last_loss.step > self.inner_step:
@@ -293,6 +304,9 @@ class RunState:
             self.checkpoint = CheckpointRecord.of(t, event)
         self.learning.rewind(self.outer_step)
         self._recoveries.rewind(self.outer_step)
+
+    def _on_syncs_lost(self, t: float, event: Record) -> None:
+        self.went_back_to.append(event["inner_step"])
 
     def _on_run_split(self, t: float, event: Record) -> None:
         self.learning.on_split(t, event)
@@ -379,6 +393,9 @@ class RunState:
     def _on_caught_up(self, t: float, event: Record) -> None:
         slot, is_current = self._enter_incarnation(event)
         self.outer_steps.add(event["outer_step"], event.get("tokens", 0))
+        # A joiner catches up as part of its recovery.
+        if (recovery := self._recoveries.by_key.get(self._key(event))) is None or recovery.is_over_before(t):
+            self.catch_ups[slot.view.slot] = self.catch_ups.get(slot.view.slot, 0) + 1
         if is_current:
             slot.view = replace(slot.view, outer_step=event["outer_step"])
 

@@ -17,6 +17,7 @@ SHOWN_FIELDS: dict[str, dict[str, Any]] = {
     "run_started": {"replicas": 2, "config_digest": "d"},
     "run_degraded": {"live": 1},
     "run_restored": {"outer_step": 1, "path": "p"},
+    "syncs_lost": {"outer_step": 1, "inner_step": 20, "lost_with": 0},
     "run_split": {"outer_step": 1, "replicas": [0, 1]},
     "run_finished": {"status": "failed", "inner_step": 1, "outer_step": 0},
     "lighthouse_started": {"address": "http://a:1", "pid": 1, "restarts": 1},

@@ -76,6 +76,17 @@ def test_amounts_are_readable(count: int, text: str) -> None:
             "replica 2 tries the sync again after try 1: replica 1 kept the others waiting for diloco.grace_s",
         ),
         (
+            "sync_retried",
+            {"attempt": 1, "cause": "comm_error", "error": "one line", "late": [2]},
+            "replica 2 tries the sync again after try 1: it kept the others waiting for diloco.grace_s",
+        ),
+        (
+            "syncs_lost",
+            {"outer_step": 1, "inner_step": 20, "lost_with": 0},
+            "the run has gone back to step 20 and trains the later steps again: their syncs were lost with replica 0, "
+            "as no living replica had them",
+        ),
+        (
             "link_broken",
             {"peers": [0, 1, 3], "peer_hosts": ["a", "a", ""]},
             "replica 2 has no link with replicas 0, 1 and 3 on a, and sits out until that is back",

@@ -170,6 +170,15 @@ def test_json_status_counts_the_losses_of_the_sync_coordinator(run_dir: Path) ->
     assert json.loads(shown(run_dir, as_json=True))["lighthouse_losses"] == 2
 
 
+def test_status_names_the_step_to_which_the_run_went_back(run_dir: Path) -> None:
+    walkthrough.write(run_dir, upto=12.0)
+    lost = walkthrough.event(12.0, "syncs_lost", outer_step=1, inner_step=20, lost_with=0)
+    with (run_dir / "events.jsonl").open("a") as log:
+        log.write(f"{json.dumps(lost)}\n")
+    assert json.loads(shown(run_dir, as_json=True))["went_back_to"] == [20]
+    assert "the run went back to step 20" in shown(run_dir)
+
+
 def test_links_and_folders_of_runs_are_followed(tmp_path: Path) -> None:
     walkthrough.write(tmp_path / "outputs" / "run-1")
     (tmp_path / "outputs" / "latest").symlink_to("run-1")

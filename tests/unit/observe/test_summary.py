@@ -8,7 +8,7 @@ from elastic_train.observe import messages
 from elastic_train.observe.summary import summary_lines
 from elastic_train.process_setup import rank_log_path
 from elastic_train.run_state.state import RunState
-from tests.support.walkthrough import START, event, events, metrics_records, states, sync
+from tests.support.walkthrough import START, event, events, metrics, metrics_records, states, sync
 
 NO_EVALUATION = "no held-out loss: it needs validation.holdout above 0, data to spare, and validation.enable not false"
 
@@ -86,6 +86,69 @@ def test_spike_command_names_the_config_for_another_runs_checkpoint():
 def test_a_run_without_failures_says_so() -> None:
     log = [event(0.0, "run_started", replicas=1), event(2.0, "run_finished", status="succeeded")]
     assert "nothing failed" in summary_lines(RunState.of(log))
+
+
+def restored(outer_step):
+    return event(3.0, "run_restored", outer_step=outer_step, inner_step=20 * outer_step, path="p")
+
+
+SYNCS_LOST = event(4.0, "syncs_lost", outer_step=1, inner_step=20, lost_with=0)
+THREE_SYNCS = [event(0.0, "run_started", replicas=2), *(sync(k / 2, 0, k, [0], 0.0) for k in (1, 2, 3))]
+
+
+@pytest.mark.parametrize(
+    ("log", "expected"),
+    [
+        ([*THREE_SYNCS, restored(2)], ["to step 40"]),
+        ([*THREE_SYNCS, SYNCS_LOST], ["to step 20"]),
+        ([*THREE_SYNCS, restored(2), SYNCS_LOST], ["2 times, last to step 20"]),
+        ([*THREE_SYNCS, restored(3)], []),
+        ([THREE_SYNCS[0], restored(2)], []),
+    ],
+    ids=["a restore", "a late replica goes on", "both", "a restore of the last sync", "a resume"],
+)
+def test_the_summary_says_if_syncs_were_lost(log, expected) -> None:
+    lines = [line for line in summary_lines(RunState.of(log)) if "went back" in line]
+    assert lines == [f"the run went back {words}, as the syncs after it were lost" for words in expected]
+
+
+def test_steps_from_before_a_restore_do_not_count_though_they_are_read_after_it() -> None:
+    run_state = RunState.of([*THREE_SYNCS, restored(2)])
+    for record in (metrics(0.1, 0, 1, 8.0), metrics(2.0, 0, 65, 5.0), metrics(3.5, 0, 41, 6.0, incarnation=1)):
+        run_state.apply_metrics(record)
+    assert (run_state.inner_step, run_state.first_loss, run_state.last_loss) == (41, 8.0, 6.0)
+
+
+def test_the_summary_counts_the_catch_ups_of_late_replicas_but_not_of_joiners() -> None:
+    log = [
+        *THREE_SYNCS,
+        event(2.0, "caught_up", 1, outer_step=3),
+        event(3.0, "failure_detected", 1, cause="signal"),
+        event(4.0, "caught_up", 1, 1, outer_step=4),
+        event(5.0, "first_step", 1, 1, inner_step=81),
+        event(6.0, "joined", 1, 1, inner_step=100),
+        event(7.0, "caught_up", 1, 1, outer_step=6),
+    ]
+    assert "replica 1 was left out of syncs and caught up, 2 times" in summary_lines(RunState.of(log))
+
+
+def test_a_lost_supervisor_is_named_and_the_steps_of_its_orphans_are_no_recovery() -> None:
+    killed = {"cause": "signal", "signal": "SIGKILL", "step": 50}
+    orphans_step = event(3.5, "first_step", 1, 1, inner_step=51)
+    log = [
+        THREE_SYNCS[0],
+        event(2.0, "failure_detected", 1, rank=0, error="killed by SIGKILL", **killed),
+        event(3.0, "failure_detected", 1, 1, error="its supervising process killed by SIGKILL", **killed),
+        orphans_step,
+    ]
+    run_state = RunState.of(log)
+    lines = summary_lines(run_state)
+    assert lines[lines.index("2 failures:") + 1 :][:3] == [
+        "  replica 1 rank 0 failed at step 50: killed by SIGKILL",
+        "    it stopped again before its first step",
+        "  replica 1 failed at step 50: its supervising process was killed by SIGKILL",
+    ]
+    assert messages.event_message(orphans_step, run_state) is None
 
 
 @pytest.mark.parametrize(("losses", "words"), [(1, "once"), (3, "3 times")])

@@ -1,7 +1,6 @@
 """The controller reports living replicas whose commits differ, once for each split."""
 
 import asyncio
-import re
 from pathlib import Path
 from typing import Any
 
@@ -100,7 +99,7 @@ def test_each_split_among_the_living_is_logged_once(
         pytest.param("0:2a 1:2b", [0], {"engine": "torchft"}, [], id="torchft"),
     ],
 )
-def test_syncs_that_were_lost_with_their_holders_get_one_note(
+def test_syncs_that_were_lost_with_their_holders_are_logged_once(
     tmp_path: Path, commits: str, dead: list[int], settings: dict[str, str], steps: list[int]
 ) -> None:
     async def scenario() -> None:
@@ -110,7 +109,7 @@ def test_syncs_that_were_lost_with_their_holders_get_one_note(
         for commit in commits.split():
             scene.commit(commit)
             await check.finish()
-        assert list(map(int, re.findall(r"has gone back to step (\d+)", scene.notes))) == steps
+        assert [event["inner_step"] for event in scene.events("syncs_lost")] == steps
 
     play(scenario)
 

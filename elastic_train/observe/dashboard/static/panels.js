@@ -5,7 +5,7 @@ import {
   approximate, count, dateAndTime, figure, listed, moment, percent, replicas, seconds, size, timeOfDay,
 } from "./format.js";
 
-const BAD = new Set(["failure_detected", "lighthouse_lost", "allocation_lost", "heal_failed", "replica_retired", "run_degraded", "fenced", "loss_spiked", "run_split"]);
+const BAD = new Set(["failure_detected", "lighthouse_lost", "allocation_lost", "heal_failed", "replica_retired", "run_degraded", "syncs_lost", "fenced", "loss_spiked", "run_split"]);
 const GOOD = new Set(["joined", "run_restored"]);
 const FIRST = 8;
 const RATE_TITLE = capital(RATE);

@@ -231,10 +231,9 @@ def test_a_run_that_loses_the_only_holder_of_its_last_syncs_says_so_and_numbers_
 
     outcome = in_own_process(play, Schedule(0, settings, faults))
 
-    (note,) = (event["text"] for event in named(outcome, "note") if "gone back" in event["text"])
+    (lost,) = named(outcome, "syncs_lost")
     assert (outcome.violations, list(quorum_ids_rise(outcome.events))) == ([], [])
-    assert note.startswith("the run has gone back to step 5 ")
-    assert "lost with replica 0" in note
+    assert (lost["outer_step"], lost["inner_step"], lost["lost_with"]) == (1, 5, 0)
 
 
 def test_orphans_write_if_the_only_other_member_is_behind_the_last_checkpoint(in_own_process):
