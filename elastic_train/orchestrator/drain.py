@@ -19,8 +19,8 @@ _POLL_S = 0.1
 _HEALING_S = 10.0
 """How long a joiner may take to report a complete state after its donor is gone.
 
-It does not grow with the state. If the last holder has died and this time passes, the run loses its commits since the
-last checkpoint.
+It does not grow with the state. If no other replica has the newest commit and this time passes, the run may lose its
+commits since the last checkpoint.
 """
 _JOINERS_ANSWER_S = 1.0
 """How long a silent joiner may delay the holders' drain. That time is missing for the last write."""

@@ -89,6 +89,8 @@ class RunState:
         self._keep_stretches = keep_stretches
         self._last_t = 0.0
         self._restored_t = 0.0
+        self._syncs_lost_t = 0.0
+        """Of the last syncs_lost, if no restore has followed."""
         self._progress = Progress()
         self._slots: dict[int, SlotRecord] = {}
         self._recoveries = RecoveryTracker()
@@ -251,7 +253,7 @@ class RunState:
         slot, is_current = self._enter_incarnation(record)
         step = record["step"]
         # A reader may get the events first, and then steps that a restore has superseded.
-        is_superseded = record["t"] < self._restored_t
+        is_superseded = not is_current and record["t"] < self._restored_t
         if not is_superseded:
             self.inner_step = max(self.inner_step, step)
         loss = number(record, "loss")
@@ -288,8 +290,8 @@ class RunState:
         self._on_run_restored(t, event)
 
     def _on_run_restored(self, t: float, event: Record) -> None:
-        if event["outer_step"] < self.outer_step and "inner_step" in event:
-            self.went_back_to.append(event["inner_step"])
+        if "inner_step" in event:
+            self._record_return(event["outer_step"], event["inner_step"])
         self.outer_step, self._restored_t = event["outer_step"], t
         self.inner_step = event.get("inner_step", self.inner_step)
         self._progress = Progress()
@@ -305,7 +307,17 @@ class RunState:
         self.learning.rewind(self.outer_step)
         self._recoveries.rewind(self.outer_step)
 
+    def _record_return(self, outer_step: int, inner_step: int) -> None:
+        """Update `went_back_to` for a restore. A checkpoint from before a syncs_lost may bring those syncs back."""
+        is_older = self.checkpoint is not None and self.checkpoint.t < self._syncs_lost_t
+        if is_older and inner_step > self.went_back_to[-1]:
+            self.went_back_to.pop()
+        if outer_step < self.outer_step:
+            self.went_back_to.append(inner_step)
+        self._syncs_lost_t = 0.0
+
     def _on_syncs_lost(self, t: float, event: Record) -> None:
+        self._syncs_lost_t = t
         self.went_back_to.append(event["inner_step"])
 
     def _on_run_split(self, t: float, event: Record) -> None:
@@ -393,8 +405,9 @@ class RunState:
     def _on_caught_up(self, t: float, event: Record) -> None:
         slot, is_current = self._enter_incarnation(event)
         self.outer_steps.add(event["outer_step"], event.get("tokens", 0))
-        # A joiner catches up as part of its recovery.
-        if (recovery := self._recoveries.by_key.get(self._key(event))) is None or recovery.is_over_before(t):
+        # A joiner catches up as part of its recovery. A replica that starts from a checkpoint does not join.
+        recovery = self._recoveries.by_key.get(self._key(event))
+        if recovery is None or recovery.is_over_before(t) or recovery.t_detected < self._restored_t:
             self.catch_ups[slot.view.slot] = self.catch_ups.get(slot.view.slot, 0) + 1
         if is_current:
             slot.view = replace(slot.view, outer_step=event["outer_step"])

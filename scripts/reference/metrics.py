@@ -61,6 +61,9 @@ STATUS_FIELDS = {
     "fences": "the times that a replica was excluded from the average",
     "spikes": "the spikes of the loss in all replicas together",
     "splits": "the times that living replicas committed different models at one outer step",
+    "went_back_to": "for each time that syncs were lost, by a restore or with their replicas, the step from which the "
+    "run went on",
+    "lighthouse_losses": "how often the sync coordinator was lost",
 }
 """The fields of the status whose names do not say enough."""
 

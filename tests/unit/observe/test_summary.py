@@ -88,8 +88,12 @@ def test_a_run_without_failures_says_so() -> None:
     assert "nothing failed" in summary_lines(RunState.of(log))
 
 
-def restored(outer_step):
-    return event(3.0, "run_restored", outer_step=outer_step, inner_step=20 * outer_step, path="p")
+def restored(outer_step, after=3.0):
+    return event(after, "run_restored", outer_step=outer_step, inner_step=20 * outer_step, path="p")
+
+
+def saved(outer_step, after):
+    return event(after, "checkpoint_saved", 0, outer_step=outer_step, inner_step=20 * outer_step, path="p")
 
 
 SYNCS_LOST = event(4.0, "syncs_lost", outer_step=1, inner_step=20, lost_with=0)
@@ -104,8 +108,20 @@ THREE_SYNCS = [event(0.0, "run_started", replicas=2), *(sync(k / 2, 0, k, [0], 0
         ([*THREE_SYNCS, restored(2), SYNCS_LOST], ["2 times, last to step 20"]),
         ([*THREE_SYNCS, restored(3)], []),
         ([THREE_SYNCS[0], restored(2)], []),
+        ([*THREE_SYNCS, saved(3, 2.0), SYNCS_LOST, restored(3, 6.0)], []),
+        ([*THREE_SYNCS, saved(2, 2.0), SYNCS_LOST, restored(2, 6.0)], ["to step 40"]),
+        ([*THREE_SYNCS, SYNCS_LOST, saved(3, 5.0), restored(3, 6.0)], ["to step 20"]),
     ],
-    ids=["a restore", "a late replica goes on", "both", "a restore of the last sync", "a resume"],
+    ids=[
+        "a restore",
+        "a late replica goes on",
+        "both",
+        "a restore of the last sync",
+        "a resume",
+        "a restore brings them back",
+        "it brings some back",
+        "it has the new ones",
+    ],
 )
 def test_the_summary_says_if_syncs_were_lost(log, expected) -> None:
     lines = [line for line in summary_lines(RunState.of(log)) if "went back" in line]
@@ -113,8 +129,9 @@ def test_the_summary_says_if_syncs_were_lost(log, expected) -> None:
 
 
 def test_steps_from_before_a_restore_do_not_count_though_they_are_read_after_it() -> None:
-    run_state = RunState.of([*THREE_SYNCS, restored(2)])
-    for record in (metrics(0.1, 0, 1, 8.0), metrics(2.0, 0, 65, 5.0), metrics(3.5, 0, 41, 6.0, incarnation=1)):
+    run_state = RunState.of([*THREE_SYNCS, event(2.9, "replica_ready", 0, 1), restored(2)])
+    # The clock of the new step's host is behind the controller's.
+    for record in (metrics(0.1, 0, 1, 8.0), metrics(2.0, 0, 65, 5.0), metrics(2.5, 0, 41, 6.0, incarnation=1)):
         run_state.apply_metrics(record)
     assert (run_state.inner_step, run_state.first_loss, run_state.last_loss) == (41, 8.0, 6.0)
 
@@ -130,6 +147,12 @@ def test_the_summary_counts_the_catch_ups_of_late_replicas_but_not_of_joiners() 
         event(7.0, "caught_up", 1, 1, outer_step=6),
     ]
     assert "replica 1 was left out of syncs and caught up, 2 times" in summary_lines(RunState.of(log))
+
+
+def test_a_replica_that_began_from_a_checkpoint_is_no_joiner_when_it_catches_up() -> None:
+    failed, caught_up = event(2.0, "failure_detected", 1, cause="signal"), event(7.0, "caught_up", 1, 1, outer_step=6)
+    lines = summary_lines(RunState.of([*THREE_SYNCS, failed, restored(3), caught_up]))
+    assert "replica 1 was left out of syncs and caught up, once" in lines
 
 
 def test_a_lost_supervisor_is_named_and_the_steps_of_its_orphans_are_no_recovery() -> None:
