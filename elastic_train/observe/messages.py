@@ -507,8 +507,8 @@ def _control(event: Record, run_state: RunState) -> str:
 
 def _sync_retried(event: Record, run_state: RunState) -> str:
     late = event.get("late")
-    who = "it" if late == [event["replica"]] else slots(late or ())
-    reason = f"{who} kept the others waiting for diloco.grace_s" if late else cause(event["cause"])
+    late_replicas = "it" if late == [event["replica"]] else slots(late or ())
+    reason = f"{late_replicas} kept the others waiting for diloco.grace_s" if late else cause(event["cause"])
     return f"replica {event['replica']} tries the sync again after try {event['attempt']}: {reason}"
 
 
