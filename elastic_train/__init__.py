@@ -39,6 +39,7 @@
 
 # Every process of a run imports this file, so a name's module loads at its first use. Type checkers read __init__.pyi.
 _MODULES = {
+    "ChangeRefused": "api.result",
     "ConfigError": "config",
     "EnvironmentProblem": "config",
     "Result": "api.result",

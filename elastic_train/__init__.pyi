@@ -1,6 +1,6 @@
 from elastic_train.api.handle import RunHandle, run, start
-from elastic_train.api.result import Result, RunFailed
+from elastic_train.api.result import ChangeRefused, Result, RunFailed
 from elastic_train.config import ConfigError, EnvironmentProblem
 
-__all__ = ["ConfigError", "EnvironmentProblem", "Result", "RunFailed", "RunHandle", "run", "start"]
+__all__ = ["ChangeRefused", "ConfigError", "EnvironmentProblem", "Result", "RunFailed", "RunHandle", "run", "start"]
 __version__: str

@@ -148,8 +148,43 @@ _RUN = {
     ),
     "control": EventType(
         "the controller received a request, such as `elastic-train inject`",
-        {"request": "", "replica": "", "rank": "", "kind": ""},
+        {
+            "request": "",
+            "replica": "",
+            "rank": "",
+            "kind": "",
+            "number": "of `scale`, `set` and `checkpoint`, by which their `request_ended` is found",
+            "text": "of those: what was asked for",
+        },
         console=("control request",),
+    ),
+    "request_ended": EventType(
+        "a request `scale`, `set` or `checkpoint` was carried out, or will never be; once for each",
+        {
+            "request": "",
+            "number": "that of its `control`",
+            "ok": "whether it was carried out",
+            "text": "",
+            "path": "of a checkpoint",
+        },
+        remedy="The console shows its text.",
+    ),
+    "run_changed": EventType(
+        "a commit has [changed the replicas or settings](design.md#changes-to-a-live-run); logged once for all "
+        "replicas, and again if the run has lost that commit. A run that begins with changes has one at that step",
+        {
+            "revision": "how many changes the run has taken",
+            "outer_step": "",
+            "inner_step": "the change holds from the step after it",
+            "replicas": "that belong to the run from now on",
+            "leaving": "the replicas that were removed, and may not have ended yet",
+            "settings": "by key, all values that were changed since the run began",
+            "sync_every_by_step": "pairs of a step and the `diloco.sync_every` from then on, from step 0",
+            "writer": "the replica and incarnation that write a requested checkpoint of this commit",
+            "steps": "of the whole run",
+            "step_tokens": "that all replicas train in the next inner step",
+            "tokens_to_come": "that they train from here to the end if none fails",
+        },
     ),
     "run_finished": EventType(
         "the run ends; it is the last event",
@@ -256,11 +291,30 @@ _REPLICA = {
         remedy="A replica gives back its hosts after a drain, if its restarts in place are "
         "[used up](recovery.md#escalation), or if the host is suspected.",
     ),
+    "replica_added": EventType(
+        "the run gets this replica, which may have been removed or given up before; it then asks for hosts",
+        {"reason": "`scale`, or `hosts` if it was given up for its hosts and there are others"},
+        console=("is added",),
+    ),
+    "replica_removed": EventType(
+        "it has ended on a request `scale`, and gives its hosts back", console=("is removed",)
+    ),
+    "successor_requested": EventType(
+        "it will move, and trains on while other hosts are asked for",
+        {"reason": "`drain`, `host` if one of its hosts is to be emptied, or `time_limit`"},
+        console=("trains on until its successor is ready",),
+    ),
+    "successor_started": EventType(
+        "its next incarnation builds the model and fetches the state on other hosts. That one's own events follow "
+        "once this one has ended, with the times at which they happened",
+        {"hosts": ""},
+        console=("its successor starts on",),
+    ),
     "replica_retired": EventType(
         "it was given up",
         {"cause": ""},
         console=("is given up",),
-        remedy="Read its last failures. To have it back, stop the run, fix the cause, and resume.",
+        remedy="Read its last failures. To have it back, fix the cause, and run `elastic-train scale`.",
     ),
     "data_repeats": EventType(
         "a rank is about to train on a second pass over a source; several may write it",
@@ -377,6 +431,10 @@ _SYNC = {
             "duration_s": "",
         },
         console=("saved to",),
+    ),
+    "checkpoint_failed": EventType(
+        "it could not write a checkpoint during training; a note says why",
+        {"outer_step": "", "inner_step": "", "error": "missing if it was still writing the checkpoint before"},
     ),
     "checkpoint_found": EventType(
         "the run ends, and its newest checkpoint has no `checkpoint_saved`, as when the writer died first",

@@ -28,7 +28,7 @@ class ReplicaState(StrEnum):
 
     @property
     def is_end(self) -> bool:
-        """True for the final states. Only SUCCEEDED can be left, by a replica that is lost in the last write."""
+        """True for the final states. A replica leaves one only if it is lost in the last write, or is added again."""
         return self in END_STATES
 
 
@@ -54,6 +54,7 @@ class Trigger(StrEnum):
     DRAINED = "DRAINED"
     RETIRE = "RETIRE"
     STOP = "STOP"
+    ADD = "ADD"
 
 
 class IllegalTransition(RuntimeError):
@@ -90,6 +91,7 @@ def _build_table() -> Mapping[tuple[ReplicaState, Trigger], ReplicaState]:
         (s.BACKOFF, t.RESTART): s.STARTING,
         (s.BACKOFF, t.REALLOCATE): s.PENDING,
         (s.BACKOFF, t.RETIRE): s.FAILED,
+        **{(state, t.ADD): s.PENDING for state in (s.STOPPED, s.FAILED)},
     }
     for state in s:
         if state.is_end:

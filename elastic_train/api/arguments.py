@@ -36,7 +36,7 @@ def config_arguments(config: PathName | Settings | None) -> Iterator[list[str]]:
     if not isinstance(config, Mapping):
         yield [] if config is None else ["--", os.fspath(config)]
         return
-    lines = [f"{'.'.join(map(value_text, key.split('.')))} = {text}\n" for key, text in _texts(config).items()]
+    lines = [f"{'.'.join(map(value_text, key.split('.')))} = {text}\n" for key, text in key_texts(config).items()]
     with tempfile.TemporaryDirectory(prefix="elastic_train-") as folder:
         path = Path(folder, _FILE)
         # The loader refuses what is not UTF-8.
@@ -54,7 +54,7 @@ def override_flags(overrides: Settings) -> list[str]:
     Raises:
         ConfigError: a value has no form in TOML, or a key has no section.
     """
-    texts = _texts(overrides)
+    texts = key_texts(overrides)
     # The command would take these for its own options.
     if problems := [unknown(key) for key in texts if "." not in key]:
         raise ConfigError("\n".join(problems))
@@ -69,7 +69,7 @@ def options(**values: PathName | int | None) -> list[str]:
     ]
 
 
-def _texts(settings: Settings) -> dict[str, str]:
+def key_texts(settings: Settings) -> dict[str, str]:
     """Return the TOML text of each value, by its dotted key. Of a key that is nested and dotted, the last counts."""
     texts: dict[str, str] = {}
     for key, value in leaves(settings):

@@ -1,18 +1,20 @@
-"""Starts a run from Python, and follows, stops and exports it."""
+"""Starts a run from Python, and follows, changes, stops and exports it."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from itertools import islice
 from pathlib import Path
 from types import TracebackType
 from typing import Self, cast
 
-from elastic_train.api.arguments import PathName, Settings, config_arguments, options, override_flags
+from elastic_train.api.arguments import PathName, Settings, config_arguments, key_texts, options, override_flags
 from elastic_train.api.child import ChildCommand
-from elastic_train.api.result import Result, RunFailed, Status, WeightType
+from elastic_train.api.result import ChangeRefused, Result, RunFailed, Status, WeightType
 from elastic_train.config import EnvironmentProblem
 from elastic_train.events import Record, each_record, records_after
 from elastic_train.observe.status import read_run_state
+from elastic_train.orchestrator.control_socket import Reply, Request, follow_request
 from elastic_train.orchestrator.run_folder import RunFolder
 from elastic_train.run_state import lineage
 
@@ -148,9 +150,51 @@ class RunHandle:
         self._command.stop()
         return self._final_result()
 
+    def scale(self, replicas: int, *, wait: bool = True) -> str:
+        """Change the number of replicas, as ``elastic-train scale`` does. Return what the run says of it.
+
+        Args:
+            wait: until it is carried out, and not only accepted. So do :meth:`set` and :meth:`checkpoint`.
+
+        Raises:
+            ChangeRefused: it was refused, or not carried out.
+            EnvironmentProblem: the run has ended.
+        """
+        return str(self._request({"op": "scale", "replicas": replicas}, wait)["text"])
+
+    def set(
+        self, settings: Settings | None = None, *, weights: Mapping[str, float] | None = None, wait: bool = True
+    ) -> str:
+        """Change settings, as ``elastic-train set`` does. It returns and raises as :meth:`scale` does.
+
+        Args:
+            settings: as the ``overrides`` of :func:`start`, such as ``{"diloco.sync_every": 50}``.
+            weights: of a mixture's sources, by their names.
+        """
+        weight_texts = {str(name): str(weight) for name, weight in (weights or {}).items()}
+        return str(
+            self._request({"op": "set", "values": key_texts(settings or {}), "weights": weight_texts}, wait)["text"]
+        )
+
+    def checkpoint(self, *, wait: bool = True) -> str | None:
+        """Write a checkpoint at the next sync. Return its path; None without ``wait``. Raises as :meth:`scale`."""
+        return self._request({"op": "checkpoint"}, wait).get("path")
+
+    def drain(self, replica: int | None = None, *, host: str | None = None) -> str:
+        """Move a replica or those of a host, as ``elastic-train drain`` does. Raises as :meth:`scale`."""
+        if (replica is None) == (host is None):
+            raise TypeError("name either a replica or a host")
+        return str(self._request({"op": "drain", "replica": replica, "host": host}, wait=False)["text"])
+
     def export(self, out: PathName, *, step: int | None = None, dtype: WeightType | None = None) -> Path:
         """As :meth:`Result.export`. The run may still be training, if it has written a checkpoint."""
         return self.status().export(out, step=step, dtype=dtype, quiet=self._quiet)
+
+    def _request(self, request: Request, wait: bool) -> Reply:
+        *_, reply = islice(follow_request(self.run_dir, request), 1 + wait)
+        if not reply["ok"]:
+            raise ChangeRefused(reply["text"])
+        return reply
 
     def _final_result(self) -> Result:
         result = self.status()

@@ -117,3 +117,7 @@ class RunFailed(Exception):
         return (
             f"the run in {result.run_dir} ended at step {result.step}: {result.cause or result.status}: {result.reason}"
         )
+
+
+class ChangeRefused(RuntimeError):
+    """A live run has refused a request, or could not carry it out. It trains on as before, unless it has ended."""

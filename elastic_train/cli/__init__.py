@@ -9,6 +9,7 @@ help and errors appear at once.
 - ``first_weights``: its published model
 - ``train_commands``: run, submit
 - ``run_commands``: list, status, watch, dashboard, report, stop, inject, drain, hosts
+- ``change_commands``: scale, set, checkpoint
 - ``run_list``: the table that list prints
 - ``plan_commands``: doctor, check-device, manifests, simulate, sweep
 - ``model_commands``: export, generate
@@ -32,8 +33,8 @@ from typing import Any
 import click
 from click.exceptions import NoArgsIsHelpError
 
-from elastic_train.cli import caller, model_commands, plan_commands, run_commands, train_commands
-from elastic_train.cli.config_flags import ConfigCommand, with_boolean_values
+from elastic_train.cli import caller, change_commands, model_commands, plan_commands, run_commands, train_commands
+from elastic_train.cli.config_flags import KeyCommand, with_boolean_values
 from elastic_train.cli.console import ignore_write_errors, prepare_streams
 from elastic_train.cli.init_command import init
 from elastic_train.cli.repeated_flags import FLAG_VALUES, flag_values, override_notes
@@ -55,7 +56,7 @@ _CONTEXT: dict[str, Any] = {
 SECTIONS = {
     "Train": ("init", "run", "submit", "sweep"),
     "Look at runs": ("list", "status", "watch", "dashboard", "report"),
-    "Act on a live run": ("stop", "drain", "hosts", "inject"),
+    "Act on a live run": ("scale", "set", "checkpoint", "stop", "drain", "hosts", "inject"),
     "Plan": ("doctor", "check-device", "simulate", "manifests"),
     "Use the model": ("export", "generate"),
 }
@@ -69,7 +70,7 @@ class _GroupedCommands(click.Group):
         name, command, rest = super().resolve_command(ctx, args)
         # A shell's completion parses unfinished lines.
         if command is not None and not ctx.resilient_parsing:
-            words = list(with_boolean_values(rest)) if isinstance(command, ConfigCommand) else rest
+            words = list(with_boolean_values(rest)) if isinstance(command, KeyCommand) else rest
             ctx.meta[FLAG_VALUES] = flag_values(click.Context(command, parent=ctx, info_name=name), words)
             # A run prints its notes itself, and keeps them in its log.
             if command.name != "run":
@@ -99,6 +100,7 @@ def _on_version(context: click.Context, _: click.Parameter, given: bool) -> None
         *train_commands.COMMANDS,
         *plan_commands.COMMANDS,
         *run_commands.COMMANDS,
+        *change_commands.COMMANDS,
         *model_commands.COMMANDS,
     ],
 )

@@ -69,8 +69,18 @@ class ConfigOption(click.Option):
         self.key = key
 
 
-class ConfigCommand(click.Command):
-    """A command whose flags are all the keys of the config. --help shows the usual ones, --help-all all by section."""
+class KeyCommand(click.Command):
+    """A command with a flag for each key of the config. A boolean needs no value."""
+
+    def __init__(self, name: str, *, params: Sequence[click.Parameter], **settings: Any) -> None:
+        super().__init__(name, params=[*params, *FLAGS], **settings)
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        return super().parse_args(ctx, list(with_boolean_values(args)))
+
+
+class ConfigCommand(KeyCommand):
+    """A command that loads a config. --help shows the usual ones, --help-all all by section."""
 
     def __init__(self, name: str, *, params: Sequence[click.Parameter], **settings: Any) -> None:
         help_all = click.Option(
@@ -81,13 +91,13 @@ class ConfigCommand(click.Command):
             callback=_show_all_keys,
             help="Show every config key and exit.",
         )
-        super().__init__(name, params=[*params, help_all, *FLAGS], **settings)
+        super().__init__(name, params=[*params, help_all], **settings)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse as click does, but a boolean needs no value. For a flag of another tool, say what to write here."""
+        """Parse as click does. For a flag of another tool, say what to write here."""
         _refuse_loose_variables(args)
         try:
-            rest = super().parse_args(ctx, list(with_boolean_values(args)))
+            rest = super().parse_args(ctx, args)
         except click.NoSuchOption as error:
             if problem := foreign_flag(error.option_name, args, str(self.name)):
                 raise ConfigError(problem) from error

@@ -41,7 +41,7 @@ def list_runs(folder: Path, as_json: bool) -> int:
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 def status(run_dir: Path, as_json: bool) -> int:
     """Show the status of the run in RUN_DIR (outputs/latest). For a sweep, list its runs and show the newest."""
-    _require_run(run_dir)
+    require_run(run_dir)
     if (run_dir / "sweep.json").is_file() and not as_json:
         from elastic_train.cli.run_list import show_runs
 
@@ -64,7 +64,7 @@ def watch(run_dir: Path, verbose: bool) -> int:
 
     Exit code 1: its controller was killed.
     """
-    _require_run(run_dir)
+    require_run(run_dir)
 
     from elastic_train.observe.live import watch
 
@@ -81,9 +81,9 @@ def watch(run_dir: Path, verbose: bool) -> int:
 def dashboard(run_dir: Path, host: str, port: int, while_open: bool) -> int:
     """Serve a web dashboard for the live or finished run in RUN_DIR (outputs/latest).
 
-    The printed address also grants the right to inject faults and drain replicas.
+    The printed address also grants the right to inject faults and change the run.
     """
-    _require_run(run_dir)
+    require_run(run_dir)
 
     from elastic_train.observe.dashboard.app import serve
     from elastic_train.orchestrator.control_socket import send_request
@@ -103,7 +103,7 @@ def report(run_dirs: tuple[Path, ...], as_json: bool) -> int:
     """
     run_dirs = run_dirs or (resolve_path(LATEST),)
     for run_dir in run_dirs:
-        _require_run(run_dir)
+        require_run(run_dir)
 
     from elastic_train.observe.report.page import report as write_report
 
@@ -132,16 +132,20 @@ def inject(run_dir: Path, replica: int, rank: int, kind: str, point: str) -> int
     return _send(run_dir, {"op": "inject", "replica": replica, "rank": rank, "kind": kind, "point": point})
 
 
-@click.command(short_help="Restart a replica gracefully at its next sync.")
+@click.command(short_help="Move a replica to other hosts, or restart it gracefully.")
 @click.argument("run_dir", type=FOLDER, default=LATEST)
-@click.option("--replica", type=click.IntRange(min=0), required=True, help="Which replica, counted from 0.")
-def drain(run_dir: Path, replica: int) -> int:
-    """Drain a replica of the live run in RUN_DIR (outputs/latest): it leaves at its next sync.
+@click.option("--replica", type=click.IntRange(min=0), help="Which replica, counted from 0.")
+@click.option("--host", help="Instead of --replica: all replicas on this host, as `hosts` names it.")
+def drain(run_dir: Path, replica: int | None, host: str | None) -> int:
+    """Drain a replica of the live run in RUN_DIR (outputs/latest): it leaves at a sync, and restarts.
 
-    No step is lost, unless that sync is more than orchestrator.drain_timeout_s away: then it leaves at once. The
-    replica restarts, on another host if the scheduler has one. Exit code 1: it was refused.
+    Its successor first gets other hosts and its state, while it trains on. If none come within
+    orchestrator.successor_timeout_s, or the run is local, it leaves first. No step is lost, unless its next sync is
+    more than orchestrator.drain_timeout_s away: then it leaves at once. Exit code 1: it was refused.
     """
-    return _send(run_dir, {"op": "drain", "replica": replica})
+    if (replica is None) == (host is None):
+        raise click.UsageError("name either --replica or --host")
+    return _send(run_dir, {"op": "drain", **({"replica": replica} if host is None else {"host": host})})
 
 
 @click.command(short_help="List, add and remove the hosts of a live run.")
@@ -190,7 +194,7 @@ def stop(run_dir: Path) -> int:
     Exit code 1: the run failed while it stopped.
     """
     ignore_write_errors()
-    _require_run(run_dir)
+    require_run(run_dir)
 
     from elastic_train.observe.status import find_run, read_controller, read_run_state
     from elastic_train.orchestrator.control_socket import request_stop, wait_for_exit
@@ -214,12 +218,13 @@ def stop(run_dir: Path) -> int:
 def _send(run_dir: Path, request: dict[str, Any]) -> int:
     """Send a request to the live run, and print its reply."""
     reply = _ask(run_dir, request)
-    click.echo(reply["text"])
+    for line in reply["text"].split("\n"):
+        click.echo(printable(line))
     return 0 if reply["ok"] else 1
 
 
 def _ask(run_dir: Path, request: dict[str, Any]) -> dict[str, Any]:
-    _require_run(run_dir)
+    require_run(run_dir)
 
     from elastic_train.observe.status import find_run
     from elastic_train.orchestrator.control_socket import send_request
@@ -227,7 +232,7 @@ def _ask(run_dir: Path, request: dict[str, Any]) -> dict[str, Any]:
     return send_request(find_run(run_dir), request)
 
 
-def _require_run(run_dir: Path) -> None:
+def require_run(run_dir: Path) -> None:
     if run_dir.is_dir():
         _name_default_run(run_dir)
         return

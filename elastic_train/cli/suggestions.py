@@ -21,6 +21,8 @@ _COMMANDS = {
     **dict.fromkeys(("kill", "cancel", "down"), "stop"),
     **dict.fromkeys(("logs", "log", "tail", "attach"), "watch"),
     **dict.fromkeys(("new", "config", "create"), "init"),
+    **dict.fromkeys(("resize", "grow", "shrink"), "scale"),
+    "save": "checkpoint",
     "check": "doctor",
     **dict.fromkeys(("check_device", "check-gpu", "selftest"), "check-device"),
     "help": "--help",

@@ -13,14 +13,15 @@ from typing import TYPE_CHECKING, NamedTuple
 import click
 
 from elastic_train.cli import caller
-from elastic_train.cli.config_flags import ConfigCommand, length_finder, load
+from elastic_train.cli.config_flags import ConfigCommand, given_flags, length_finder, load
 from elastic_train.cli.console import VERBOSE_HELP, ignore_write_errors
 from elastic_train.cli.model_commands import write_weights
 from elastic_train.cli.path_arguments import CONFIG, FOLDER, FOLDER_OR_URL, examples
 from elastic_train.cli.repeated_flags import override_notes
 from elastic_train.cli.suggestions import PROGRAM, command_line
 from elastic_train.config import EnvironmentProblem, Loaded, RunConfig, load_config
-from elastic_train.config.length import FindLength
+from elastic_train.config.length import STEPS, FindLength
+from elastic_train.config.live import ConfigHistory
 from elastic_train.config.outer_settings import MERGE_ALPHA, OPEN_KEYS
 from elastic_train.process_setup import stderr_to
 from elastic_train.storage.store_path import Location, StorePath, StoreRefused
@@ -93,9 +94,12 @@ def _run(
         note = f"no CONFIG was named, so this is the example {_EXAMPLE}; {PROGRAM} init writes a config of your own"
         loaded = replace(loaded, notes=(note, *loaded.notes))
     loaded = replace(loaded, notes=(*override_notes(click.get_current_context()), *loaded.notes))
+    from elastic_train.orchestrator.inherited_changes import with_history
+
+    loaded, history = with_history(loaded, resume, given_flags(flags))
     if dry_run:
         return _show_plan(loaded, run_dir, resume, show_samples)
-    return _train(loaded, name, run_dir, resume, verbose=verbose)
+    return _train(loaded, history, name, run_dir, resume, verbose=verbose)
 
 
 def load_named(
@@ -215,6 +219,7 @@ def run_controller_job(config: Path, run_dir: Path, resume: Location | None, cod
     loaded = load_config(config, {}, os.environ)
 
     from elastic_train.clock import SystemClock
+    from elastic_train.orchestrator.inherited_changes import with_history
     from elastic_train.orchestrator.orphan_wait import await_orphans
     from elastic_train.orchestrator.resume import without_load_step
     from elastic_train.orchestrator.scheduler.slurm.controller_job import TimeLimit, next_job_run, requeue
@@ -238,8 +243,9 @@ def run_controller_job(config: Path, run_dir: Path, resume: Location | None, cod
     if job_run.resumes_own:
         # The step is one of the run that the user named, and the job has trained beyond it.
         loaded = replace(loaded, config=without_load_step(loaded.config))
+    loaded, history = with_history(loaded, job_run.resume, ())
     # A job's log is read after the fact, and may be all that is left of its machine.
-    exit_code = _train(loaded, config.stem, job_run.run_dir, job_run.resume, job_run.job, verbose=True)
+    exit_code = _train(loaded, history, config.stem, job_run.run_dir, job_run.resume, job_run.job, verbose=True)
     if exit_code == INTERRUPTED and limit.is_over():
         click.echo(requeue(loaded.config, job_run))
     return exit_code
@@ -261,14 +267,25 @@ def _has_finished(run_dir: Location, config: RunConfig) -> bool:
     steps = config.training.steps
     if config.training.epochs is not None:
         steps = stored_settings(run_dir, "training").get("steps", math.inf)
-    if all(step < steps for step, _ in checkpoints_in(folder)):
+    if all(step < _last_step_of(path, steps) for step, path in checkpoints_in(folder)):
         return False
     newest = next(valid_checkpoints(step_folders(folder), [], full=False), None)
-    return newest is not None and newest.info.step >= steps
+    return newest is not None and newest.info.step >= newest.info.history.latest(STEPS, steps)
+
+
+def _last_step_of(checkpoint: Location, steps: float) -> float:
+    """Return the length of a checkpoint's run, which may have changed from ``steps`` while it trained."""
+    from elastic_train.replica.checkpoint.manifest_file import CorruptCheckpoint, read_manifest
+
+    try:
+        return float(read_manifest(checkpoint).info.history.latest(STEPS, steps))
+    except CorruptCheckpoint:
+        return steps
 
 
 def _train(
     loaded: Loaded,
+    history: ConfigHistory,
     name: str,
     run_dir: Path | None,
     resume: Location | None,
@@ -292,6 +309,7 @@ def _train(
         job=job,
         code=loaded.code,
         epochs=loaded.epochs,
+        history=history,
     )
     exported = []
     if end.status == "succeeded" and loaded.config.checkpoint.last_save_in_hf:

@@ -31,6 +31,7 @@ This package does not import torch, so that config errors appear at once.
 - ``mixture``: the sources of the training data, their names and checks
 - ``fault_spec``: parses an injected fault
 - ``derived``: a config's digest, tokens per step and learning rate
+- ``live``: the keys that a live run can change, and what a resume inherits of such changes
 - ``reference``: generates configs/reference.toml
 
 To add a key:

@@ -73,18 +73,21 @@ def _outer_sync(config: RunConfig) -> Iterator[Problem]:
             ("diloco.fragments", "model.flavor"),
             f"{setting('diloco.fragments')} is more than {layers} layers of {model_text(config)}",
         )
-    if diloco.sync_every % diloco.fragments:
-        yield Problem(
-            ("diloco.sync_every", "diloco.fragments"),
-            f"{setting('diloco.sync_every')} is not divisible by {setting('diloco.fragments')}: every fragment "
-            "syncs once per interval, at equal distances",
-        )
-    elif diloco.overlap_steps >= diloco.sync_every // diloco.fragments:
-        yield Problem(
-            ("diloco.overlap_steps", "diloco.sync_every", "diloco.fragments"),
-            f"{setting('diloco.overlap_steps')} must be below diloco.sync_every / diloco.fragments = "
-            f"{diloco.sync_every // diloco.fragments}: one sync must end before the next begins",
-        )
+    for step, every in diloco.intervals:
+        key = "diloco.sync_every_from_step" if step else "diloco.sync_every"
+        name = f"{key}.{step}" if step else key
+        if every % diloco.fragments:
+            yield Problem(
+                (key, "diloco.fragments"),
+                f"{name} = {every} is not divisible by {setting('diloco.fragments')}: every fragment "
+                "syncs once per interval, at equal distances",
+            )
+        elif diloco.overlap_steps >= every // diloco.fragments:
+            yield Problem(
+                ("diloco.overlap_steps", key, "diloco.fragments"),
+                f"{setting('diloco.overlap_steps')} must be below {name} / diloco.fragments = "
+                f"{every // diloco.fragments}: one sync must end before the next begins",
+            )
     if diloco.outer_nesterov and not diloco.outer_momentum:
         yield Problem(
             ("diloco.outer_nesterov", "diloco.outer_momentum"),
@@ -126,9 +129,13 @@ def _peer_ckpt(config: RunConfig) -> Iterator[Problem]:
 def _replicas(config: RunConfig) -> Iterator[Problem]:
     setting = partial(setting_text, config)
     replicas = config.orchestrator.replicas
-    if replicas > REPLICA_LIMIT:
+    for key in ("orchestrator.replicas", "orchestrator.max_replicas"):
+        if (value_of(config, key) or 0) > REPLICA_LIMIT:
+            yield Problem((key,), f"{setting(key)} is above the limit of {REPLICA_LIMIT}")
+    if replicas > (config.orchestrator.max_replicas or replicas):
         yield Problem(
-            ("orchestrator.replicas",), f"{setting('orchestrator.replicas')} is above the limit of {REPLICA_LIMIT}"
+            ("orchestrator.max_replicas", "orchestrator.replicas"),
+            f"{setting('orchestrator.max_replicas')} is less than {setting('orchestrator.replicas')}",
         )
     if config.lighthouse.min_replicas > replicas:
         yield Problem(

@@ -85,6 +85,7 @@ _LATER = (
     "optimizer.decay_norms_and_embeddings",
     "optimizer.stochastic_rounding",
     "validation.holdout",
+    "diloco.sync_every_from_step",
     "diloco.outer_warmup",
     "diloco.grace_s",
     "diloco.averaging",

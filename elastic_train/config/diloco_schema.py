@@ -5,7 +5,17 @@ from __future__ import annotations
 from typing import Literal
 
 from elastic_train.config.engines import EngineTraits, traits_of
-from elastic_train.config.section import Count, Decay, Fraction, NonNegative, Port, Positive, PositiveInt, section
+from elastic_train.config.section import (
+    Count,
+    Decay,
+    Fraction,
+    IntervalSteps,
+    NonNegative,
+    Port,
+    Positive,
+    PositiveInt,
+    section,
+)
 
 
 @section
@@ -36,6 +46,10 @@ class DilocoConfig:
     sync_every: PositiveInt = 20
     """The averaging interval, H in DiLoCo. Inner steps from one outer sync to the next. With averaged gradients: steps
     between two comparisons of the replicas' hashes, and between two logged commits."""
+
+    sync_every_from_step: IntervalSteps | None = None
+    """Later values of diloco.sync_every by the step from which they hold, such as { 2000 = 100 }. An interval that has
+    begun before that step keeps its length."""
 
     interval: Literal["steps", "time"] = "steps"
     """Sync after equal steps or equal time. With time, fast replicas do not wait for slow ones, and sync_every is the
@@ -142,6 +156,19 @@ class DilocoConfig:
     def gradient_compression(self) -> str:
         """The compression of gradients. Integers need error feedback, which would make replicas differ."""
         return "none" if self.compression == "none" else "bf16"
+
+    @property
+    def intervals(self) -> tuple[tuple[int, int], ...]:
+        """Each value of ``sync_every`` after the step from which it holds, ascending from step 0."""
+        return ((0, self.sync_every), *(self.sync_every_from_step or ()))
+
+    def sync_every_at(self, step: int) -> int:
+        """Return the ``sync_every`` of an interval that begins after ``step``."""
+        return [every for first, every in self.intervals if first <= step][-1]
+
+    def keeps_batch_after(self, step: int) -> bool:
+        """Return whether the step after ``step`` has the same batch with any number of replicas."""
+        return self.constant_batch and self.averages_gradients_after(step)
 
     def gradient_steps_of(self, steps: int) -> int:
         """Return how many of a run's first ``steps`` steps average gradients."""

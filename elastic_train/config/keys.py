@@ -20,8 +20,8 @@ from annotated_types import Ge, Gt, Le, Lt, MinLen
 from pydantic.fields import FieldInfo
 
 from elastic_train.config.schema import RunConfig
-from elastic_train.config.section import Function, JsonObject
-from elastic_train.config.source_schema import DATASET_FIELDS, SourceConfig, WeightSteps
+from elastic_train.config.section import Function, IntervalSteps, JsonObject, WeightSteps
+from elastic_train.config.source_schema import DATASET_FIELDS, SourceConfig
 from elastic_train.config.torchtitan_schema import TrainingConfig
 
 MAX_STRING = 65_536
@@ -151,6 +151,8 @@ def _words(annotation: Any) -> str:
     bare = _bare(annotation)
     if annotation == WeightSteps:
         return "a table of steps from 1 and weights of at least 0, such as { 9000 = 0.2 }"
+    if annotation == IntervalSteps:
+        return "a table of steps and intervals from 1, such as { 2000 = 100 }"
     if annotation == Function:
         return 'a function as "module:function"'
     if annotation == JsonObject:
@@ -228,6 +230,8 @@ def value_text(value: Any) -> str:
             return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
         case int() | float():
             return repr(value)
+        case tuple(((int(), _), *_)):
+            return value_text({str(step): item for step, item in value})
         case list() | tuple():
             return f"[{', '.join(value_text(item) for item in value)}]"
         case SourceConfig():

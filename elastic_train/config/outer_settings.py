@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import replace
+from itertools import pairwise
 from typing import Any, NamedTuple
 
 from elastic_train.config.diloco_schema import DilocoConfig
@@ -23,6 +24,9 @@ _LR, _MOMENTUM, _WARMUP, _NESTEROV = (f"diloco.outer_{name}" for name in ("lr", 
 _BETA2 = "optimizer.beta2"
 OPEN_KEYS = (_LR, _MOMENTUM, _WARMUP, _BETA2)
 """The keys that are chosen for a config that names neither the outer learning rate nor the outer momentum."""
+
+MOMENTUM_KEYS = (_MOMENTUM, _WARMUP)
+"""Those of them that follow the number of replicas while the run trains."""
 
 _PUBLISHED_LR, _PUBLISHED_MOMENTUM, _PUBLISHED_BETA2 = 0.7, 0.9, 0.99
 """Known to train large models (arXiv 2311.08105, 2503.09799). Long runs of many replicas approach these."""
@@ -64,7 +68,7 @@ def outer_settings(
         return OuterSettings(beta2, f"the run ends at step {steps}, so it never changes to DiLoCo")
     if resumed is not None and _had_outer_optimizer(resumed):
         return _inherited(chosen, resumed)
-    syncs = max(1, -(-(steps - diloco.gradient_steps_of(steps)) // diloco.sync_every))
+    syncs = _count_syncs(diloco, steps)
     run = f"{replicas} replica{'s' * (replicas > 1)} and {syncs} sync{'s' * (syncs > 1)}"
     if _LR not in chosen and _MOMENTUM not in chosen:
         is_plain = (is_trained or bool(initial_path(config))) and not _asks_for_momentum(config, chosen)
@@ -84,6 +88,13 @@ def outer_settings(
         f"with {run}, {_LR} = {diloco.outer_lr:g} and {_MOMENTUM} = {diloco.outer_momentum:g} made small models "
         "learn far less than they can: leave both keys out, and the run chooses them",
     )
+
+
+def _count_syncs(diloco: DilocoConfig, steps: int) -> int:
+    """Return about how often DiLoCo syncs the whole model."""
+    begin = diloco.gradient_steps_of(steps)
+    borders = sorted({begin, steps, *(step for step, _ in diloco.intervals if begin < step < steps)})
+    return max(1, sum(-(-(end - first) // diloco.sync_every_at(first)) for first, end in pairwise(borders)))
 
 
 def unused_defaults(stored: Mapping[str, Any]) -> set[str]:
@@ -157,14 +168,18 @@ def _gain(replicas: int) -> float:
     return 1 + math.sqrt(replicas)
 
 
+def momentum_for(replicas: int, outer_lr: float) -> dict[str, Any]:
+    """Return the values of ``MOMENTUM_KEYS`` that the run chooses for that many replicas."""
+    momentum = round(min(_PUBLISHED_MOMENTUM, 1 - outer_lr / _gain(replicas)), 2)
+    return {_MOMENTUM: momentum, _WARMUP: round(_WARMUP_MEMORIES * momentum / (1 - momentum))}
+
+
 def _fitting(replicas: int, syncs: int) -> dict[str, Any]:
     # With few syncs the momentum has no time to make up for a rate below 1.
     lr = round(min(1.0, max(_PUBLISHED_LR, (_FEW_SYNCS / syncs) ** 0.25)), 2)
-    momentum = round(min(_PUBLISHED_MOMENTUM, 1 - lr / _gain(replicas)), 2)
     return {
         _LR: lr,
-        _MOMENTUM: momentum,
-        _WARMUP: round(_WARMUP_MEMORIES * momentum / (1 - momentum)),
+        **momentum_for(replicas, lr),
         # A replica's second moment then spans as many tokens as that of data parallel training with the default.
         _BETA2: round(min(_PUBLISHED_BETA2, keys()[_BETA2].default ** (1 / replicas)), 3),
     }

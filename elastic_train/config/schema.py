@@ -39,7 +39,9 @@ from elastic_train.config.torchtitan_schema import (
     TrainingConfig,
     ValidationConfig,
 )
+from elastic_train.event_types import REPLICA_LIMIT
 
+_ROOM_TO_GROW = 4
 _KNOWN_DEATH_MS = 300
 _KNOWN_DEATH_PER_REPLICA_MS = 20
 """The registry sends several heartbeats for each replica in that time. It grows, so that their total rate does not."""
@@ -51,6 +53,10 @@ class OrchestratorConfig:
 
     replicas: PositiveInt = 2
     """Copies of the model that train independently and are averaged at each outer sync."""
+
+    max_replicas: PositiveInt | None = None
+    """The most replicas that `elastic-train scale` may ask for; unset: four times orchestrator.replicas. A new run
+    splits its data into enough shards for them."""
 
     procs_per_replica: PositiveInt = 1
     """Processes (ranks) of one replica, one per accelerator. On a single host this is torchrun's nproc_per_node."""
@@ -79,6 +85,15 @@ class OrchestratorConfig:
     drain_timeout_s: NonNegative = 60.0
     """Graceful shutdown timeout: how long a stopped run or a drained replica may train on to its next sync. If that
     is further off, it drops the steps since the last sync, and a stopped run saves that sync's state."""
+
+    successor_timeout_s: NonNegative = 120.0
+    """How long a drained replica trains on while its successor waits for other hosts. After that it leaves, and then
+    asks for hosts. 0: it always leaves first, also at a job's time limit."""
+
+    @property
+    def most_replicas(self) -> int:
+        """``max_replicas``, or its default."""
+        return self.max_replicas or min(_ROOM_TO_GROW * self.replicas, REPLICA_LIMIT)
 
 
 @section

@@ -6,10 +6,11 @@ The value types here carry the range of a single key. Checks between keys are in
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Mapping
 from typing import Annotated, Any, TypeVar, dataclass_transform
 
-from pydantic import AfterValidator, ConfigDict, Field
+from pydantic import AfterValidator, BeforeValidator, ConfigDict, Field
 from pydantic.dataclasses import dataclass
 
 C = TypeVar("C", bound=type)
@@ -47,6 +48,16 @@ def _json_object(text: str) -> str:
     return text
 
 
+def _by_step(table: Any) -> Any:
+    """Return a table by step as ascending pairs, which can be hashed. TOML's keys are strings, also 9_000."""
+    if not isinstance(table, Mapping):
+        return table
+    steps = [int(step) for step in map(str, table) if re.fullmatch(r"[0-9](?:_?[0-9]){0,17}", step)]
+    if len(set(steps)) < len(table):
+        raise ValueError("its keys are not different steps")
+    return tuple(sorted(zip(steps, table.values(), strict=True)))
+
+
 PositiveInt = Annotated[int, Field(ge=1)]
 Count = Annotated[int, Field(ge=0)]
 Positive = Annotated[float, Field(gt=0)]
@@ -57,6 +68,8 @@ Port = Annotated[int, Field(ge=0, le=65535)]
 Name = Annotated[str, Field(min_length=1)]
 Function = Annotated[str, AfterValidator(_function)]
 JsonObject = Annotated[str, AfterValidator(_json_object)]
+WeightSteps = Annotated[tuple[tuple[PositiveInt, NonNegative], ...], BeforeValidator(_by_step)]
+IntervalSteps = Annotated[tuple[tuple[PositiveInt, PositiveInt], ...], BeforeValidator(_by_step), Field(min_length=1)]
 # A TOML array arrives as a list and is stored as a tuple. The elements stay strict.
 Strings = Annotated[tuple[str, ...], Field(strict=False)]
 StringLists = Annotated[tuple[Strings, ...], Field(strict=False)]

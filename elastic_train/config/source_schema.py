@@ -2,29 +2,14 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Mapping
 from dataclasses import fields
 from typing import Annotated, Any
 
-from pydantic import BeforeValidator, Field
+from pydantic import Field
 
-from elastic_train.config.section import Name, NonNegative, PositiveInt, section
+from elastic_train.config.section import Name, NonNegative, WeightSteps, section
 
 MAX_SOURCES = 256
-
-
-def _by_step(table: Any) -> Any:
-    """Return a table of weights as ascending pairs, which can be hashed. TOML's keys are strings, also 9_000."""
-    if not isinstance(table, Mapping):
-        return table
-    steps = [int(step) for step in map(str, table) if re.fullmatch(r"[0-9](?:_?[0-9]){0,17}", step)]
-    if len(set(steps)) < len(table):
-        raise ValueError("its keys are not different steps")
-    return tuple(sorted(zip(steps, table.values(), strict=True)))
-
-
-WeightSteps = Annotated[tuple[tuple[PositiveInt, NonNegative], ...], BeforeValidator(_by_step)]
 
 
 @section

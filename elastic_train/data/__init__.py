@@ -15,7 +15,8 @@
 - ``host_cache/``: what a host prepares once, before its ranks start
 - ``shards/``: divides a source into virtual shards of samples
 - ``shuffle``: permutations that need no memory
-- ``position``: positions in the virtual shards, and each shard's owner
+- ``position``: positions in the virtual shards
+- ``owners``: each shard's reader, and how that changes
 - ``loader``: the data loader of one rank
 - ``mixing``: which source gives a reader's next sample; the epochs of each source
 - ``read_ahead``: the thread that reads ahead of the step

@@ -1,8 +1,8 @@
 """The data loader of one rank, and its configs for training and for held-out data.
 
 Each source has a fixed number of virtual shards, and the table of positions has those of all sources in a row. Each
-reader (a data-parallel rank of a replica) owns the same shards in every incarnation, plus a share of those of retired
-replicas. The positions alone determine the next sample. So only they must survive a failure, and a peer can take them
+reader (a data-parallel rank of a replica) owns some shards, which change only as replicas come and go (``owners``).
+The positions alone determine the next sample. So only they must survive a failure, and a peer can take them
 over. A position moves when its sample is handed out, however far the loader has read ahead.
 
 Each sync adds up how far the replicas have advanced their shards, and the commit adds that to the committed table. All
@@ -16,7 +16,7 @@ from elastic_train import titan_fixes  # isort: skip  (must come before the rest
 
 import heapq
 import math
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -29,11 +29,12 @@ from torchtitan.components.dataloader import BaseDataLoader
 from torchtitan.components.loss import IGNORE_INDEX
 from torchtitan.components.tokenizer import BaseTokenizer
 
-from elastic_train.config import EnvironmentProblem, RunConfig
+from elastic_train.config import EnvironmentProblem, RunConfig, SourceConfig
 from elastic_train.config.derived import tokens_of_step
 from elastic_train.data.holdout import SEQUENCES
 from elastic_train.data.mixing import choose_source, shares_at
-from elastic_train.data.position import PositionTable, ShardPosition, owners
+from elastic_train.data.owners import ShardOwners
+from elastic_train.data.position import PositionTable, ShardPosition
 from elastic_train.data.read_ahead import ReadAhead
 from elastic_train.data.run_data import RunData, find_data
 from elastic_train.data.sample_log import SampleLog
@@ -62,7 +63,7 @@ class _Draw(NamedTuple):
     sample: Sample
     after: ShardPosition
     repeats: int | None
-    """The sample's source, if it is the first beyond the reader's part of the first epoch."""
+    """The sample's source, if it is beyond the reader's part of the first epoch."""
 
 
 class _ReadyBatch(NamedTuple):
@@ -134,7 +135,7 @@ class ElasticDataLoader(BaseDataLoader):
         """Which replica this is."""
 
         replicas: int = 1
-        """How many replicas the run has."""
+        """How many replicas the run begins with."""
 
     def __init__(
         self,
@@ -170,6 +171,7 @@ class ElasticDataLoader(BaseDataLoader):
         self._rows = [range(*ends) for ends in pairwise([0, *accumulate(source.shards for source in self.sources)])]
         filled = sum(opened.filled for opened in self._opened)
         self._shard_samples = math.inf if config.samples is None else math.ceil(config.samples / filled)
+        self._ranks = dp_world_size
         self._seq_len = seq_len
         self._batch_size = local_batch_size
         self._infinite = config.infinite
@@ -181,12 +183,8 @@ class ElasticDataLoader(BaseDataLoader):
             seq_len=seq_len,
             local_batch_size=local_batch_size,
         )
-        self._slot = config.replica
-        self._replicas = config.replicas
-        self._ranks = dp_world_size
         self.reader = config.replica * dp_world_size + dp_rank
         """The number of this reader among those of all replicas."""
-        self._retired: frozenset[int] = frozenset()
         # An evaluation reads each source of a mixture alone, also one whose weight is 0.
         self._shares = shares_at(self.sources, 1) if len(self.sources) > 1 else (1.0,)
         self._ahead = (
@@ -203,9 +201,11 @@ class ElasticDataLoader(BaseDataLoader):
         self._committed = PositionTable.start(self._rows[-1].stop)
         self._positions: dict[int, ShardPosition] = {}
         self._shards: dict[int, _OwnShard] = {}
-        self._take_over(self._retired)
-        for source, rows in enumerate(self._rows):
-            if self._infinite and self._positions.keys().isdisjoint(rows):
+        self._within_quota: list[int] = []
+        self._owners: ShardOwners
+        self.deal(range(config.replicas))
+        for source in range(len(self.sources)):
+            if self._infinite and config.replica < config.replicas and not self._owners.read_by(self.reader, source):
                 raise self._nothing_to_read(source)
 
     @property
@@ -214,9 +214,9 @@ class ElasticDataLoader(BaseDataLoader):
         return self._committed
 
     @property
-    def retired(self) -> frozenset[int]:
-        """Slots of the replicas that are given up for good."""
-        return self._retired
+    def owners(self) -> ShardOwners:
+        """The owners of all shards at the last committed sync."""
+        return self._owners
 
     def positions(self) -> PositionTable:
         """Return the current positions of this reader's shards, and the committed positions of the others."""
@@ -240,6 +240,11 @@ class ElasticDataLoader(BaseDataLoader):
         if len(self.sources) > 1 and (shares := shares_at(self.sources, step)) != self._shares:
             self._shares, self._plan = shares, None
 
+    def set_weights(self, sources: Mapping[str, SourceConfig]) -> None:
+        """Take the weights of a mixture's sources, which are given by section. They hold from the next ``set_step``."""
+        if len(self.sources) > 1:
+            self.sources = tuple(replace(one, weights=sources[one.selection.section].weights) for one in self.sources)
+
     def commit(self, table: PositionTable) -> None:
         """Take over the positions of a committed sync. Moves no shard: ``restore`` does.
 
@@ -262,36 +267,35 @@ class ElasticDataLoader(BaseDataLoader):
                 self._shards[shard].ahead.clear()
                 self._plan = None
 
-    def retire(self, slots: Collection[int]) -> None:
-        """Take over this reader's share of the shards of replicas that are given up for good.
+    def deal(self, slots: Sequence[int]) -> None:
+        """Divide all shards anew among these replicas. All must do so, before they read."""
+        self._assign(ShardOwners.dealt([opened.filled for opened in self._opened], self._ranks, slots))
 
-        Such a shard starts at its committed position, since later reads were lost with its reader. An open iterator
-        reads it too, unless it has reached the end of finite data. Slots accumulate over calls.
+    def assign(self, owners: ShardOwners) -> None:
+        """Take over the owners of a commit, after its positions. A new shard begins at its committed position.
 
-        Call this after applying the last commit that ``slots`` took part in. With an older table, samples would be read
-        twice.
-
-        Raises:
-            ValueError: a slot is none of the run's, or this reader's own, or no slot would be left. Nothing changes.
+        An open iterator reads the new shards too, unless it has reached the end of finite data.
         """
-        if (retired := self._retired.union(slots)) != self._retired:
-            self._take_over(retired)
+        if owners is not self._owners:
+            self._assign(owners)
 
     def open_stand_in(self, slot: int) -> ElasticDataLoader:
         """Open a loader that reads what this rank of another replica would read after the last commit.
 
         It mixes the sources by the weights of the present step, and writes to this loader's log.
-
-        Raises:
-            ValueError: that replica is retired, so its shards have other readers.
         """
         loader = self._open_for(slot)
         loader._shares, loader._log = self._shares, self._log
         loader.on_repeat, loader._repeating = self.on_repeat, self._repeating
-        loader.commit(self._committed)
-        loader.restore(self._committed)
-        loader.retire(self._retired)
+        loader.follow(self)
         return loader
+
+    def follow(self, other: ElasticDataLoader) -> None:
+        """Go on from the last commit of another loader of this rank, with its owners and weights."""
+        self.sources = other.sources
+        self.commit(other.committed)
+        self.assign(other.owners)
+        self.restore(other.committed)
 
     def close(self) -> None:
         """Stop reading ahead."""
@@ -339,7 +343,8 @@ class ElasticDataLoader(BaseDataLoader):
         """Return the next batch; None at the end. After that, or an error, the next call plans anew."""
         plan, self._plan = self._plan, None
         if plan is None:
-            plan = self._make_batches(self._plan_draws(dict(self._positions), self._shares))
+            positions = {shard: self._positions[shard] for shard in self._within_quota}
+            plan = self._make_batches(self._plan_draws(positions, dict(self._shards), self._shares))
             if self._ahead is not None:
                 self._ahead.follow(plan)
         ready = next(plan, None) if self._ahead is None else self._ahead.take()
@@ -364,7 +369,9 @@ class ElasticDataLoader(BaseDataLoader):
             inputs, labels = self._collate([draw.sample for draw in batch_draws])
             yield _ReadyBatch(batch_draws, (inputs, labels), int((labels != IGNORE_INDEX).sum()))
 
-    def _plan_draws(self, positions: Mapping[int, ShardPosition], shares: tuple[float, ...]) -> Iterator[_Draw]:
+    def _plan_draws(
+        self, positions: Mapping[int, ShardPosition], shards: Mapping[int, _OwnShard], shares: tuple[float, ...]
+    ) -> Iterator[_Draw]:
         """Yield the samples that follow these positions. Each is of its source's least-read shard."""
 
         def entry(source: int, shard: int, position: ShardPosition) -> _QueuedShard:
@@ -382,7 +389,7 @@ class ElasticDataLoader(BaseDataLoader):
             queue, result = queues[source], None
             while queue and result is None:
                 _, samples, shard, position = heapq.heappop(queue)
-                result = self._shards[shard].read(position) if samples < self._shard_samples else None
+                result = shards[shard].read(position) if samples < self._shard_samples else None
             if result is None:
                 if self._infinite:
                     raise self._nothing_to_read(source)
@@ -392,7 +399,7 @@ class ElasticDataLoader(BaseDataLoader):
             if (tokens := self._opened[source].tokens) is None:
                 repeats = position.epoch == 0 < queue[0].position.epoch
             else:
-                repeats = taken[source] == -(-tokens * len(queue) // (self._seq_len * self.sources[source].shards))
+                repeats = taken[source] >= -(-tokens * len(queue) // (self._seq_len * self.sources[source].shards))
             taken[source] += 1
             yield _Draw(shard, sample, after, source if repeats else None)
 
@@ -410,26 +417,24 @@ class ElasticDataLoader(BaseDataLoader):
             return batch
         return {name: tensor.pin_memory() for name, tensor in inputs.items()}, labels.pin_memory()
 
-    def _take_over(self, retired: frozenset[int]) -> None:
-        """Add the shards with documents that are this reader's when these slots are retired. It loses none."""
-        sizes = {source.shards for source in self.sources}
-        readers = {size: owners(size, replicas=self._replicas, ranks=self._ranks, retired=retired) for size in sizes}
-        if self._slot in retired:
-            raise ValueError(f"replica {self._slot} is retired and others read its shards: it must end, not train on")
-        for opened, rows in zip(self._opened, self._rows, strict=True):
-            for shard, row in enumerate(rows[: opened.filled]):
-                if readers[len(rows)][shard] == self.reader and row not in self._positions:
-                    self._positions[row] = self._committed[row]
-                    self._shards[row] = _OwnShard(partial(opened.samples, shard))
-                    self._plan = None
-        self._retired = retired
+    def _assign(self, owners: ShardOwners) -> None:
+        positions, shards, within_quota = {}, {}, []
+        for source, (opened, rows) in enumerate(zip(self._opened, self._rows, strict=True)):
+            within_quota += [rows[shard] for shard in owners.read_by(self.reader, source)]
+            for shard in owners.owned_by(self.reader, source):
+                row = rows[shard]
+                positions[row] = self._positions[row] if row in self._positions else self._committed[row]
+                shards[row] = self._shards.get(row) or _OwnShard(partial(opened.samples, shard))
+        if within_quota != self._within_quota:
+            self._plan = None
+        self._owners, self._positions, self._shards, self._within_quota = owners, positions, shards, within_quota
 
     def _nothing_to_read(self, number: int) -> EnvironmentProblem:
         source, filled = self.sources[number], self._opened[number].filled
         size = f"of {filled} documents" if filled < source.shards else "without enough text"
         return EnvironmentProblem(
             f"{source.subject} {size} in {source.shards} virtual shards leaves reader {self.reader} "
-            f"of {self._replicas * self._ranks} with nothing to read: use more data, or fewer replicas"
+            f"of {len(self._owners.slots) * self._ranks} with nothing to read: use more data, or fewer replicas"
             + (", or set validation.holdout = 0" if source.holdout else "")
         )
 

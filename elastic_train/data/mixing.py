@@ -6,11 +6,10 @@ point. With hundreds of readers it may be two, after a retirement or a resume wi
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import accumulate, pairwise
 
 from elastic_train.config import RunConfig
-from elastic_train.config.derived import global_step_tokens
 from elastic_train.config.mixture import source_names, training_sources
 from elastic_train.data.sources import Source
 
@@ -59,10 +58,10 @@ def names_of(config: RunConfig, sources: Sequence[Source]) -> list[str]:
     return [names[source.selection.section] for source in sources]
 
 
-def tokens_to_come(config: RunConfig, sources: Sequence[Source], step: int) -> list[float]:
-    """Return the tokens that each source gives after an inner step, if all replicas train to the end."""
-    step_tokens = global_step_tokens(config)
-    return [steps * step_tokens for steps in steps_by_source(sources, step, config.training.steps)]
+def tokens_to_come(sources: Sequence[Source], batches: Iterable[tuple[int, int, int]]) -> list[float]:
+    """Return the tokens that each source gives in these steps (``LiveConfig.batches_after``)."""
+    parts = [[steps * tokens for steps in steps_by_source(sources, first, last)] for first, last, tokens in batches]
+    return [sum(part[number] for part in parts) for number in range(len(sources))]
 
 
 def epochs_note(name: str, tokens: float, epoch_tokens: int | None, before: int) -> str:

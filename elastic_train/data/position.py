@@ -1,4 +1,4 @@
-"""The position in each virtual shard, and the reader that owns each shard.
+"""The position in each virtual shard.
 
 Positions are part of the model's state: every replica holds those of all shards, and they advance only with a commit.
 That is why each sample enters the model once, whichever replica dies:
@@ -8,7 +8,7 @@ That is why each sample enters the model once, whichever replica dies:
 3. If it dies first, its update and its delta are lost together. Its next incarnation gets the table from a donor, and
    reads from 100 again.
 
-Every reader computes the ``owners`` on its own; nothing is negotiated or stored.
+That holds while each shard has one reader at a time (``owners``).
 
 Checkpoints store the table as ``dataloader.positions`` and ``dataloader.more_positions``, with the sources in the order
 of ``data.json``.
@@ -17,13 +17,12 @@ of ``data.json``.
 from __future__ import annotations
 
 import warnings
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 import torch
-import xxhash
 
 from elastic_train.config import ConfigError
 from elastic_train.storage.store_path import Location
@@ -207,38 +206,3 @@ def stored_samples(checkpoint: Location, reader: StorageReader) -> list[int]:
             f"the checkpoint {checkpoint} has no positions that can be read: put back what the run wrote or began with"
         ) from error
     return [int(count) for count in rows[:, _SAMPLES]]
-
-
-def owners(virtual_shards: int, *, replicas: int, ranks: int, retired: Collection[int] = ()) -> list[int]:
-    """The reader of each virtual shard. Reader ``slot * ranks + rank`` is data-parallel rank ``rank`` of a replica.
-
-    A shard belongs to reader ``shard % (replicas * ranks)``. If that one's replica is retired, the shard goes to the
-    living reader that gives the highest hash with it (rendezvous hashing): one more retirement moves that replica's
-    shards and no others. So readers may learn of retirements at different times, and still never own the same shard:
-    of two living readers, both know which has the higher hash.
-
-    Args:
-        virtual_shards: parts of the dataset.
-        replicas: slots of the run, the retired ones included.
-        ranks: data-parallel ranks of a replica.
-        retired: slots that are given up for good.
-
-    Raises:
-        ValueError: a retired slot is none of the run's, or no slot is left.
-    """
-    if unknown := sorted(set(retired).difference(range(replicas))):
-        raise ValueError(f"no such replica to retire: {unknown}, where the run has {replicas}, counted from 0")
-    living = [slot for slot in range(replicas) if slot not in retired]
-    if not living:
-        raise ValueError(f"all {replicas} replicas are retired: none is left to read the data")
-    readers = [slot * ranks + rank for slot in living for rank in range(ranks)]
-    base = [shard % (replicas * ranks) for shard in range(virtual_shards)]
-    return [
-        max(readers, key=lambda heir: (_score(shard, heir), heir)) if reader // ranks in retired else reader
-        for shard, reader in enumerate(base)
-    ]
-
-
-def _score(shard: int, reader: int) -> int:
-    """64 bits, the same on every machine (xxh3)."""
-    return xxhash.xxh3_64_intdigest(shard.to_bytes(8, "big") + reader.to_bytes(8, "big"))

@@ -12,6 +12,7 @@ from elastic_train.config import ConfigError, RunConfig
 from elastic_train.data.files.folder_listing import DataFile, with_samples
 from elastic_train.data.files.layouts import LAYOUTS
 from elastic_train.data.files.ranges import location_of
+from elastic_train.data.owners import uneven_notes
 from elastic_train.data.run_data import DATA_FILE, RunData, data_of, pin_source, readers_of, with_files
 from elastic_train.data.selection import TEXT_COLUMN, Selection, listed
 from elastic_train.data.sources import Source, find_source, listed_files, source_of
@@ -24,7 +25,6 @@ if TYPE_CHECKING:
 _NAMED = 3
 """How many files a message names."""
 _SAME_DATA = "give it the same data, or name both in [[training.sources]]"
-_NOTED_MISS = 0.02
 
 
 def resume_data(
@@ -335,9 +335,4 @@ def _order_notes(config: RunConfig, source: Source) -> Iterator[str]:
         return
     if source.seed != config.training.shuffle_seed:
         yield f"training.shuffle_seed has no effect on the resumed sources: they go on with {source.seed}"
-    per_reader, remainder = divmod(shards, readers)
-    if (missed := remainder * (per_reader + 1 - shards / readers) / shards) > _NOTED_MISS:
-        yield (
-            f"{readers} data-parallel ranks cannot share the {shards} parts of the data equally: some begin a second "
-            f"epoch while {missed:.0%} of the first is unread. A number of ranks that divides {shards} avoids that"
-        )
+    yield from uneven_notes(shards, readers)

@@ -12,7 +12,7 @@ from typing import Any
 
 import xxhash
 
-from elastic_train.config import EnvironmentProblem, RunConfig
+from elastic_train.config import DataLoaderConfig, EnvironmentProblem, RunConfig
 from elastic_train.config.validation_checks import names_held_out_data
 from elastic_train.data.files.folder_listing import DataFile, size_of_all, size_text, with_samples
 from elastic_train.data.files.ranges import location_of
@@ -82,7 +82,7 @@ def pin_data(config: RunConfig, *, resumes: bool = False) -> RunData:
     data, training = find_data(config, resumes=resumes), config.training
     # Readers draw equally many samples, so they end an epoch together only with equally many shards.
     readers = readers_of(config)
-    shards = -(-training.dataloader.virtual_shards // readers) * readers
+    shards = -(-_wanted_shards(config) // readers) * readers
 
     folds = folds_of(config.model.hf_assets_path) if config.validation.holdout else ()
 
@@ -98,6 +98,13 @@ def pin_data(config: RunConfig, *, resumes: bool = False) -> RunData:
         validation=None if data.validation is None else pinned(data.validation),
         tokenizer=tokenizer if config.model.hf_assets_path else replace(tokenizer, folder=""),
     )
+
+
+def _wanted_shards(config: RunConfig) -> int:
+    """Return enough shards for the most replicas, unless the user has chosen only the number of shards."""
+    named, orchestrator = config.training.dataloader.virtual_shards, config.orchestrator
+    is_chosen = named != DataLoaderConfig().virtual_shards and orchestrator.max_replicas is None
+    return named if is_chosen else max(named, orchestrator.most_replicas * config.data_parallel_degree)
 
 
 def readers_of(config: RunConfig) -> int:

@@ -4,6 +4,7 @@ What every engine uses, also torchft's and your own:
 
 - ``engine``: the contract between the trainer and an engine
 - ``schedule``: which inner steps belong to which outer step
+- ``revision``: the replicas and settings of a run that changes while it trains
 - ``interval``: the steps, tokens and labels between two outer steps
 - ``replica_group``: collectives between the ranks of one replica
 - ``int_record``: encodes the records that collectives carry

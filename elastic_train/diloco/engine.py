@@ -84,8 +84,8 @@ class Sync:
     """Slots whose parameters are in the new anchor, or that have taken it, in rising order."""
     progress: torch.Tensor | None = None
     """int64 ``[virtual_shards, 7]``: the data that all participants read since the last commit; only if committed."""
-    retired: tuple[int, ...] = ()
-    """Slots that retire permanently with this sync; only if committed. The other replicas read their data."""
+    overlapping: tuple[int, ...] = ()
+    """The participants that have read on during the sync, beyond its ``progress``."""
     tokens: int = 0
     """Tokens of this replica that are no longer pending: in the average if committed, already in the peer's state if
     caught up."""
@@ -145,6 +145,11 @@ class OuterSync(ABC):
     @property
     def is_deserted(self) -> bool:
         """Whether a drain has no sync to wait for, as when the others have made theirs. Ranks may differ."""
+        return False
+
+    @property
+    def has_unsynced_steps(self) -> bool:
+        """Whether this replica has trained something that the shared model lacks, at least in one fragment."""
         return False
 
     @property
@@ -285,7 +290,7 @@ class LoopHooks(Protocol):
         """Record that the parameters are not those of the run any more, until the engine returns a heal."""
 
     def counters(self) -> dict[str, Any]:
-        """Return the state other than tensors as JSON values: step, LR, tokens, RNG, data positions."""
+        """Return the state other than tensors as JSON values: step, LR, tokens, RNG, revision, data positions."""
 
     def checkpoint_until(self, outer_step: int) -> str | None:
         """Return the path of the newest resumable checkpoint that is not later than ``outer_step``, if any.
@@ -306,18 +311,21 @@ class TrainerHooks(LoopHooks, Protocol):
         It is int64 ``[virtual_shards, 7]``, and the same on all ranks.
         """
 
+    def has_data(self) -> bool:
+        """Return whether the replica has anything to read. A new one gets that with a commit."""
+
     def moments(self) -> Mapping[str, torch.Tensor]:
         """Return this rank's live shards of the inner optimizer, as ``<parameter>.<key>``. Each step changes them."""
 
     def load_state(self, snapshot: Snapshot) -> None:
-        """Load a peer's moments, counters and data positions. Reassign the data of the header's retired slots.
+        """Load a peer's moments, counters, revision and data positions.
 
         Raises:
             StateMismatch: they do not fit this rank.
         """
 
     def load_positions(self, snapshot: Snapshot, *, included: bool) -> None:
-        """Load the committed data positions and the retired slots of a peer that was ahead.
+        """Load the revision and the committed data positions of a peer that was ahead.
 
         Args:
             included: whether the positions include this replica's reads since its last commit. If not, those stay

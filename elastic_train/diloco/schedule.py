@@ -7,8 +7,18 @@ steps stays aligned with its peers.
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import NamedTuple
 
 from elastic_train.config import RunConfig
+
+
+class _Stretch(NamedTuple):
+    """Intervals of one length, from an outer step and its inner step on."""
+
+    outer_step: int
+    step: int
+    length: int
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -26,6 +36,8 @@ class OuterSchedule:
     """Inner steps of the whole run (``training.steps``)."""
     sync_every: int
     """Inner steps between two syncs of the same fragment."""
+    later_intervals: tuple[tuple[int, int], ...] = ()
+    """Ascending steps, each with the ``sync_every`` of the intervals that begin from there on."""
     fragments: int = 1
     gradient_steps: int = 0
     """The inner steps from step 0 on that average gradients; at most ``steps``."""
@@ -41,6 +53,7 @@ class OuterSchedule:
         return cls(
             steps=steps,
             sync_every=diloco.sync_every,
+            later_intervals=diloco.sync_every_from_step or (),
             fragments=1 if diloco.traits.outer_state is None else diloco.fragments,
             gradient_steps=diloco.gradient_steps_of(steps),
         )
@@ -51,8 +64,12 @@ class OuterSchedule:
 
     @property
     def interval(self) -> int:
-        """Inner steps between two outer steps of DiLoCo, except at the end of the run."""
-        return self.sync_every // self.fragments
+        """Inner steps between the first two outer steps of DiLoCo, except at the end of the run."""
+        return self._stretches[0].length
+
+    def sync_every_at(self, step: int) -> int:
+        """Return the ``sync_every`` of an interval that begins after ``step``."""
+        return next((every for first, every in reversed(self.later_intervals) if first <= step), self.sync_every)
 
     @property
     def diloco_from(self) -> int:
@@ -64,17 +81,24 @@ class OuterSchedule:
         """Outer steps of the whole run."""
         if self.gradient_steps == self.steps:
             return self.diloco_from
-        return self.diloco_from - (self.start(self.diloco_from) - self.steps) // self.interval + self.fragments - 1
+        last = next((stretch for stretch in reversed(self._stretches) if stretch.step < self.steps), self._stretches[0])
+        return last.outer_step - (min(last.step, self.steps) - self.steps) // last.length + self.fragments - 1
 
     def start(self, outer_step: int) -> int:
         """Return the nominal step right after ``outer_step`` syncs have committed."""
-        change = self.diloco_from
-        length = 1 if outer_step < change and self.first_step <= self.gradient_steps else self.interval
-        return min(max(self.first_step, self.gradient_steps) + (outer_step - change) * length, self.steps)
+        stretches = self._stretches
+        first, step, length = next((one for one in reversed(stretches) if one.outer_step <= outer_step), stretches[0])
+        if outer_step < self.diloco_from and self.first_step <= self.gradient_steps:
+            length = 1
+        return min(step + (outer_step - first) * length, self.steps)
 
     def passes(self, outer_step: int, every: int) -> bool:
         """Return whether ``outer_step`` is the first after another ``every`` inner steps of the run."""
         return self.start(outer_step) // every > self.start(outer_step - 1) // every
+
+    def ends_interval(self, outer_step: int) -> bool:
+        """Return whether a step with averaged gradients is the last of another ``sync_every``."""
+        return self.passes(outer_step, self.sync_every_at(self.start(outer_step - 1)))
 
     def quota(self, outer_step: int) -> int:
         """Return the inner steps between ``outer_step`` and the next sync; 0 only at the end."""
@@ -88,3 +112,14 @@ class OuterSchedule:
         """
         length = self.quota(outer_step)
         return self.start(outer_step) + (min(-(-done * length // quota), length) if quota else length)
+
+    @cached_property
+    def _stretches(self) -> list[_Stretch]:
+        begin = max(self.first_step, self.gradient_steps)
+        stretches = [_Stretch(self.diloco_from, begin, self.sync_every_at(begin) // self.fragments)]
+        for first, sync_every in self.later_intervals:
+            if first > begin:
+                outer_step, step, length = stretches[-1]
+                syncs = max(0, -((step - first) // length))
+                stretches.append(_Stretch(outer_step + syncs, step + syncs * length, sync_every // self.fragments))
+        return stretches

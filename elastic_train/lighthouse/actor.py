@@ -141,7 +141,7 @@ class LighthouseServices:
         settings, grace_s = self._config.lighthouse, self._config.diloco.grace_s
         registry = Registry(
             start=start,
-            window=GraceWindow(grace_s, settings.min_replicas) if grace_s else None,
+            window=GraceWindow(grace_s, settings.min_replicas),
             heartbeat_timeout_s=self._config.known_death_ms / 1000 if self._config.relays_heartbeats else None,
         )
         server = RegistryServer(settings.host, ports.registry, self._token, tls=self._tls, registry=registry)

@@ -21,8 +21,9 @@ class _Wait(NamedTuple):
 class GraceWindow:
     """The last waits of all ranks. Times are seconds of one monotonic clock."""
 
-    def __init__(self, seconds: float, min_replicas: int) -> None:
+    def __init__(self, seconds: float | None, min_replicas: int) -> None:
         self.seconds = seconds
+        """None: no replica is ever late."""
         self._min_replicas = min_replicas
         self._waits: dict[tuple[int, int], _Wait] = {}
 
@@ -37,6 +38,8 @@ class GraceWindow:
 
     def late(self, awaited: Set[int], holders: Set[int], now: float, ahead_s: float = 0.0) -> set[int]:
         """Return the ``awaited`` slots that are late, or will be in ``ahead_s`` unless they come."""
+        if self.seconds is None:
+            return set()
         early, counting, impatient = set[int](), set[int](), set[int]()
         for (slot, _), (heard_at, waited_s) in self._waits.items():
             if now - heard_at < self.seconds:

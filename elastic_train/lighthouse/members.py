@@ -6,20 +6,18 @@ The annotations state what a valid value is. ``parse`` checks each message again
 from __future__ import annotations
 
 import hashlib
-import logging
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
-from functools import cache
+from functools import cache, cached_property
+from itertools import count
 from typing import Annotated, Any, NamedTuple, TypeVar, cast
 
-from pydantic import Field, StrictBool, TypeAdapter, ValidationError
+from pydantic import Field, JsonValue, StrictBool, TypeAdapter, ValidationError
 
 from elastic_train.config.derived import MAX_DONORS
 from elastic_train.event_types import REPLICA_LIMIT
-
-logger = logging.getLogger(__name__)
 
 _Message = TypeVar("_Message")
 
@@ -147,6 +145,8 @@ class WaitReport(NamedTuple):
     waited_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] | None
     quorum: Count | None = None
     """The key of the quorum in which it waits, if it has one yet."""
+    window_s: Annotated[float, Field(gt=0, allow_inf_nan=False)] | None = None
+    """The ``diloco.grace_s`` of its state, which may have changed since the run began."""
 
 
 class Holdings(NamedTuple):
@@ -175,6 +175,25 @@ class Slots(NamedTuple):
 
 
 @dataclass(frozen=True, kw_only=True)
+class RunChange:
+    """What the controller wants the next commit to change (``diloco/revision.py``)."""
+
+    number: Annotated[Count, Field(ge=1)]
+    added: tuple[Slot, ...] = ()
+    """The slots that get a share of the data."""
+    removed: tuple[Slot, ...] = ()
+    """The slots that hand their data over, and leave."""
+    vacated: tuple[Slot, ...] = ()
+    """The slots of which no process is left, and none will start. The others take their data."""
+    settings: Mapping[Text, JsonValue] = field(default_factory=dict)
+    saves: StrictBool = False
+    """Whether a checkpoint of that commit is written."""
+
+    def to_json(self) -> dict[str, Any]:
+        return dict(_adapter(RunChange).dump_python(self, mode="json"))
+
+
+@dataclass(frozen=True, kw_only=True)
 class PeerEntry:
     """One registered replica."""
 
@@ -194,10 +213,23 @@ class Membership:
     """By slot, the newest incarnation that has registered and not ended."""
     ended: Mapping[_SlotKey, Count] = field(default_factory=dict)
     """By slot, the newest incarnation of which no process is left."""
-    retired: tuple[Slot, ...] = ()
-    """Permanently retired slots, in the order reported. Append-only, so a length identifies a prefix."""
+    run_changes: Mapping[Annotated[int, Field(ge=1, lt=INT64)], RunChange] = field(default_factory=dict)
+    """By their numbers. Only the controller makes them, so a number means the same everywhere."""
     suspects: Mapping[_SlotKey, Count] = field(default_factory=dict)
     """By slot, the newest incarnation that its data may have killed."""
+
+    @cached_property
+    def known_changes(self) -> int:
+        """How many of the ``run_changes`` are there from the first on, without a gap."""
+        return next(number for number in count() if number + 1 not in self.run_changes)
+
+    @cached_property
+    def vacant(self) -> set[int]:
+        """The slots that were vacated, and not added again."""
+        slots: set[int] = set()
+        for _, change in sorted(self.run_changes.items()):
+            slots = slots.union(change.vacated).difference(change.added)
+        return slots
 
     def is_dead(self, slot: int, incarnation: int) -> bool:
         """Whether no process of that incarnation is left: it was seen to end, or a newer one has replaced it."""
@@ -206,24 +238,15 @@ class Membership:
         return newer or self.ended.get(slot, -1) >= incarnation
 
     def merged(self, other: Membership) -> Membership:
-        """Merge with ``other``, which wins where they differ. An incarnation that is dead in either stays dead.
-
-        The longer ``retired`` list wins. If neither extends the other, ours stays, because its order is already in use.
-        """
+        """Merge with ``other``, which wins where they differ. An incarnation that is dead in either stays dead."""
         ended, suspects = _newest(self.ended, other.ended), _newest(self.suspects, other.suspects)
         living = {slot: entry for slot, entry in other.peers.items() if not self.is_dead(slot, entry.incarnation)}
         peers = {**self.peers, **living}
         for slot in other.ended:
             if slot in peers and peers[slot].incarnation <= ended[slot]:
                 del peers[slot]
-        return Membership(peers=peers, ended=ended, retired=self._longer(other.retired), suspects=suspects)
-
-    def _longer(self, retired: tuple[int, ...]) -> tuple[int, ...]:
-        shorter, longer = sorted((self.retired, retired), key=len)
-        if longer[: len(shorter)] == shorter:
-            return longer
-        logger.warning("retired replicas %s conflict with the known order %s", retired, self.retired)
-        return self.retired
+        run_changes = {**other.run_changes, **self.run_changes} if other.run_changes else self.run_changes
+        return Membership(peers=peers, ended=ended, run_changes=run_changes, suspects=suspects)
 
     def to_json(self) -> dict[str, Any]:
         return dict(_adapter(Membership).dump_python(self))
@@ -282,12 +305,6 @@ class DonorOffer(NamedTuple):
     def slots(self) -> list[int]:
         """The donors' slots."""
         return [slot for slot, _ in self.donors]
-
-
-class Retirement(NamedTuple):
-    """The controller's report that a replica will not return."""
-
-    slot: Slot
 
 
 class ReplicaProgress(NamedTuple):

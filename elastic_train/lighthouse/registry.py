@@ -33,7 +33,7 @@ from elastic_train.lighthouse.members import (
     Readiness,
     RegistryStart,
     ReplicaProgress,
-    Retirement,
+    RunChange,
     ServedState,
     Slots,
     Verdict,
@@ -80,7 +80,7 @@ class Registry:
         self.state = VersionedState(start.membership, start.quorums_before)
         self._log = CommitLog(start.restarts, start.replicas, lambda epoch: self.state.apply(Changes(epoch=epoch)))
         self._log.remove_dead(self.membership.is_dead)
-        self._window = window
+        self._window = window or GraceWindow(None, 1)
         self._heartbeat_timeout_s = heartbeat_timeout_s
         self._late_slots: set[int] = set()
         self._late_until = -math.inf
@@ -147,9 +147,11 @@ class Registry:
         Those are the late ones once its own window is over, and all that were named to any member of its attempt. That
         member may have given the attempt up, and during a set-up no closed connection tells the others.
         """
-        if self._window is None:
-            return set()
         with self._lock:
+            if report.window_s is not None and report.member in self._log.holders:
+                self._window.seconds = report.window_s
+            if self._window.seconds is None:
+                return set()
             self._window.record(report.member.slot, report.rank, report.waited_s, self._clock.monotonic())
             head = self._log.head
             attempt = report.quorum, head if head is not None and head.quorum == report.quorum else None
@@ -202,11 +204,10 @@ class Registry:
             replicas = frozenset(other for other in registered if not self.state.has_gone(other))
             return self._links.cut_off_from(member.slot, replicas, {holder.slot for holder in self._log.holders})
 
-    def record_retired(self, slot: int) -> None:
-        """Record that a replica is permanently retired."""
+    def record_change(self, change: RunChange) -> None:
+        """Pass a change of the run on to all replicas."""
         with self._lock:
-            if slot not in self.membership.retired:
-                self._add(Membership(retired=(*self.membership.retired, slot)))
+            self._add(Membership(run_changes={change.number: change}))
 
     def record_progress(self, slot: int, progress: ReplicaProgress) -> None:
         """Record how far a replica is, unless it has ended."""
@@ -242,8 +243,7 @@ class Registry:
             self._log.remove_dead(self.membership.is_dead)
 
     def _record_arrival(self, slot: int) -> None:
-        if self._window is not None:
-            self._window.record(slot, 0, 0.0, self._clock.monotonic())
+        self._window.record(slot, 0, 0.0, self._clock.monotonic())
 
     def _awaited(self, *, with_askers: bool = True) -> list[Member]:
         """Return the members that hold the head or may hold it, and the replicas that have asked for a quorum."""
@@ -257,8 +257,6 @@ class Registry:
         return sorted(awaited)
 
     def _late(self, awaited: Sequence[Member], ahead_s: float = 0.0) -> set[int]:
-        if self._window is None:
-            return set()
         slots, holders = {member.slot for member in awaited}, {member.slot for member in self._log.holders}
         return self._window.late(slots, holders, self._clock.monotonic(), ahead_s)
 
@@ -327,8 +325,8 @@ class RegistryServer:
                 registry.record_ended(*parse(Member, body))
             case "/suspect":
                 registry.record_suspect(*parse(Member, body))
-            case "/retired":
-                registry.record_retired(parse(Retirement, body).slot)
+            case "/change":
+                registry.record_change(parse(RunChange, body))
             case "/quorum":
                 return _slots(registry.missing_from(parse(Proposal, body)))
             case "/vote":

@@ -25,7 +25,7 @@ from elastic_train.lighthouse.members import (
     Proposal,
     Readiness,
     ReplicaProgress,
-    Retirement,
+    RunChange,
     ServedState,
     Slots,
     WaitReport,
@@ -164,9 +164,10 @@ class RegistryClient:
 
         return vacant_locally() if vacant_locally() and self.refresh() else set()
 
-    def report_retired(self, slot: int) -> bool:
-        """Report that a replica is permanently retired. Return False if the request failed."""
-        return self._try_request("/retired", Retirement(slot)._asdict(), timeout_s=_REPORT_TIMEOUT_S)
+    def report_change(self, change: RunChange) -> None:
+        """Publish a change of the run, without waiting. It is resent as an end is."""
+        self.state.apply(Changes(membership=Membership(run_changes={change.number: change})))
+        self.send("/change", change.to_json())
 
     def report_served(self, state: ServedState) -> None:
         """Report the newest of the two states that a replica serves, without waiting."""
@@ -269,6 +270,7 @@ def _apply_changes(state: VersionedState, last_reports: Mapping[str, Any], value
         if theirs.get(slot, -1) < incarnation
     ]
     calls += [Call(target, last_reports[target]) for target in _RESENT_TARGETS if target in last_reports]
-    if local.retired[: len(remote.retired)] == remote.retired:
-        calls += [Call("/retired", Retirement(slot)._asdict()) for slot in local.retired[len(remote.retired) :]]
+    calls += [
+        Call("/change", change.to_json()) for n, change in local.run_changes.items() if n not in remote.run_changes
+    ]
     return calls

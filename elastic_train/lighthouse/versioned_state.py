@@ -10,7 +10,7 @@ from elastic_train.lighthouse.members import Changes, Epoch, Member, Membership,
 
 
 class VersionedState:
-    """The registry's own state, or a copy of it; thread-safe. Its size depends only on the number of slots."""
+    """The registry's own state, or a copy of it; thread-safe. It grows only with the slots and the run's changes."""
 
     def __init__(self, membership: Membership | None = None, quorums_before: int = 0) -> None:
         self.membership = Membership()
@@ -28,7 +28,8 @@ class VersionedState:
         self._member_versions: dict[int, int] = {}
         self._progress_versions: dict[int, int] = {}
         self._readiness_versions: dict[int, int] = {}
-        self._retired_version = 0
+        self._change_versions: dict[int, int] = {}
+        """Likewise, by the number of a ``RunChange``."""
         self._lock = runtime.Lock()
         self.apply(Changes(membership=membership or Membership()))
 
@@ -88,17 +89,15 @@ class VersionedState:
     def since(self, version: int) -> tuple[int, Changes]:
         """Return the current version, and what has changed after ``version``; after 0: everything."""
         with self._lock:
-            current, slots = self.membership, _slots_changed_after(self._member_versions, version)
+            current, slots = self.membership, _changed_after(self._member_versions, version)
             membership = Membership(
                 peers={slot: current.peers[slot] for slot in slots if slot in current.peers},
                 ended={slot: current.ended[slot] for slot in slots if slot in current.ended},
-                retired=current.retired if self._retired_version > version else (),
+                run_changes={n: current.run_changes[n] for n in _changed_after(self._change_versions, version)},
                 suspects={slot: current.suspects[slot] for slot in slots if slot in current.suspects},
             )
-            progress = {slot: self._progress[slot] for slot in _slots_changed_after(self._progress_versions, version)}
-            readiness = {
-                slot: self._readiness[slot] for slot in _slots_changed_after(self._readiness_versions, version)
-            }
+            progress = {slot: self._progress[slot] for slot in _changed_after(self._progress_versions, version)}
+            readiness = {slot: self._readiness[slot] for slot in _changed_after(self._readiness_versions, version)}
             return self.version, Changes(
                 membership=membership,
                 progress=progress,
@@ -117,9 +116,10 @@ class VersionedState:
         ]
         for slot in slots:
             _stamp(self._member_versions, slot, version)
-        if after.retired != before.retired:
-            self._retired_version = version
-        elif not slots:
+        numbers = [number for number in update.run_changes if number not in before.run_changes]
+        for number in numbers:
+            _stamp(self._change_versions, number, version)
+        if not (slots or numbers):
             return False
         self.membership, self.membership_version = after, version
         return True
@@ -130,5 +130,5 @@ def _stamp(versions: dict[int, int], slot: int, version: int) -> None:
     versions[slot] = version
 
 
-def _slots_changed_after(versions: dict[int, int], version: int) -> list[int]:
+def _changed_after(versions: dict[int, int], version: int) -> list[int]:
     return list(takewhile(lambda slot: versions[slot] > version, reversed(versions)))[::-1]

@@ -4,6 +4,8 @@ The run:
 
 - ``run``: checks a config, creates the run folder, and starts the manager
 - ``manager``: the whole run, from start to shutdown
+- ``slots``: starts and removes slots, as the run grows and shrinks
+- ``run_changes``: publishes the changes of a live run, and follows their commits
 - ``run_context``: the state that all slots share
 - ``control_events``: the events and fields on which the controller acts
 - ``run_folder``: the paths of a run's output
@@ -19,6 +21,8 @@ One replica:
 - ``slot``: one replica through its incarnations
 - ``restart_policy``: decides what to do about a failure
 - ``slot_hosts``: a slot's hosts and processes
+- ``moves``: decides when a replica moves to other hosts
+- ``successor``: its next incarnation, which starts while it still trains
 - ``scheduler``: allocates hosts
 - ``actor_group``: all ReplicaActors of one replica; logs the root cause of a failure
 - ``actor_handle``: calls one ReplicaActor, and detects its loss
@@ -31,6 +35,7 @@ Stopping and resuming:
 - ``last_state``: has the last commit written before its last holder ends
 - ``restore``: restarts all replicas from a checkpoint
 - ``resume``: finds a checkpoint that matches the config
+- ``inherited_changes``: the changes of a live run that its resume takes over
 - ``resume_candidates``: what ``--resume`` names, and the checkpoints that led there
 - ``orphan_wait``: waits for the last write of a run whose controller has died
 - ``store_runs``: the runs whose checkpoints are at one URL, and their files there
@@ -42,8 +47,10 @@ Output and requests:
 - ``storage_notes``: notes on a full or stalled disk; the wait for the log's last lines
 - ``wandb_run``: one run at Weights & Biases for a training run
 - ``wandb_sender``: the process that talks to that service
-- ``control_socket``: carries ``inject`` and ``drain`` to a live run
-- ``host_changes``: lists, adds, removes and empties the hosts of a live run
+- ``control_socket``: carries commands to a live run
+- ``requests``: carries out ``scale``, ``set`` and ``checkpoint``
+- ``requested_settings``: checks what ``set`` asks for
+- ``host_changes``: lists, adds and removes the hosts of a live run
 - ``random_faults``: the random faults of ``[faults]``
 
 Machines and Monarch:

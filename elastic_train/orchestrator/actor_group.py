@@ -114,7 +114,8 @@ class ReplicaActorGroup:
         """
         self._incarnation_number = incarnation.number
         await self._wait_for_all([handle.call(handle.actor.kill_earlier_incarnations) for handle in self._handles])
-        await self._report_end_once(incarnation.number - 1)
+        if not incarnation.is_successor:
+            await self._report_end_once(incarnation.number - 1)
         ports: list[int] | ReplicaFailure = await self._gather(
             [handle.call(handle.actor.prepare, own, handle.actor) for handle, own in self._per_host(incarnation)]
         )

@@ -41,6 +41,15 @@ class RunRestored(ControlEvent, name="run_restored"):
 
 
 @dataclass(frozen=True)
+class RunChanged(ControlEvent, name="run_changed"):
+    """The controller takes the run's schedule from it (``Revision.from_fields``), and ends the requests up to it."""
+
+    revision: int
+    outer_step: int
+    writer: list[int] | None = None
+
+
+@dataclass(frozen=True)
 class Validated(ControlEvent, name="validated"):
     """No other replica is asked to evaluate that outer step."""
 
@@ -52,21 +61,6 @@ class SlotEvent(ControlEvent):
     """An event of one slot."""
 
     replica: int
-
-
-class AllocationRequested(SlotEvent, name="allocation_requested"):
-    """The slot counts as waiting for hosts."""
-
-
-@dataclass(frozen=True)
-class AllocationGranted(SlotEvent, name="allocation_granted"):
-    """The replica is drained if one of these hosts has to leave."""
-
-    hosts: list[str]
-
-
-class ReplicaRetired(SlotEvent, name="replica_retired"):
-    """The slot's hosts no longer count as used."""
 
 
 @dataclass(frozen=True)
@@ -134,7 +128,17 @@ class CheckpointSaved(IncarnationEvent, name="checkpoint_saved"):
     """If it is resumable, no replica has to write that outer step before it ends."""
 
     outer_step: int
+    inner_step: int
+    path: str
     resumable: bool
+
+
+@dataclass(frozen=True)
+class CheckpointFailed(IncarnationEvent, name="checkpoint_failed"):
+    """A requested checkpoint is refused with the error. Without one it is asked for again."""
+
+    outer_step: int
+    error: str | None = None
 
 
 class Fenced(IncarnationEvent, name="fenced"):

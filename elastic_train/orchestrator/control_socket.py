@@ -18,6 +18,8 @@ import psutil
 
 from elastic_train import runtime
 from elastic_train.config import EnvironmentProblem
+from elastic_train.events import records_after
+from elastic_train.orchestrator.run_folder import RunFolder
 
 logger = logging.getLogger(__name__)
 
@@ -87,6 +89,31 @@ def send_request(run_dir: Path, request: Request) -> Reply:
             return reply
 
 
+def follow_request(run_dir: Path, request: Request) -> Iterator[Reply]:
+    """Send ``scale``, ``set`` or ``checkpoint``, and yield the reply. If that accepts it, then yield its end.
+
+    The end is read from the log, which has it even if the run ends at that moment.
+
+    Raises:
+        EnvironmentProblem: the folder has no live run.
+    """
+    events, pause = RunFolder(run_dir).events, runtime.Event()
+    with _connect(run_dir) as (_, address):
+        controller, offset = psutil.Process(address["pid"]), events.stat().st_size
+    yield (reply := send_request(run_dir, request))
+    while reply["ok"]:
+        has_ended = not _is_running(controller)
+        for record, end in records_after(events, offset):
+            offset = end
+            if record is not None and (record["event"], record.get("number")) == ("request_ended", reply["number"]):
+                yield record
+                return
+        if has_ended:
+            yield {"ok": False, "text": "the controller has ended: a resume says whether its checkpoint has the change"}
+            return
+        pause.wait(_POLL_S)
+
+
 def request_stop(run_dir: Path) -> psutil.Process:
     """Send SIGTERM to the controller of the run in ``run_dir``, unless it is stopping already. Return its process.
 
@@ -112,9 +139,15 @@ def request_stop(run_dir: Path) -> psutil.Process:
 def wait_for_exit(process: psutil.Process) -> None:
     """Wait until the process has exited. psutil's own wait lasts until its parent has reaped it."""
     pause = runtime.Event()
-    with contextlib.suppress(psutil.NoSuchProcess):
-        while process.is_running() and process.status() != psutil.STATUS_ZOMBIE:
-            pause.wait(_POLL_S)
+    while _is_running(process):
+        pause.wait(_POLL_S)
+
+
+def _is_running(process: psutil.Process) -> bool:
+    try:
+        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False
 
 
 @contextlib.contextmanager

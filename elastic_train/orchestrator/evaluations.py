@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import NamedTuple, Protocol
 
 from elastic_train.config import RunConfig
-from elastic_train.diloco.schedule import OuterSchedule
+from elastic_train.diloco.revision import LiveConfig
 from elastic_train.events import EventLog, Record
 from elastic_train.orchestrator import control_events
 from elastic_train.orchestrator.actor_handle import ReplicaActorLost
@@ -62,11 +62,11 @@ class _ModelVersion(NamedTuple):
 class EvaluationLedger:
     """Follows the log, and knows which periodic evaluations were lost and which replica can make them."""
 
-    def __init__(self, config: RunConfig) -> None:
-        self._config = config
-        self.schedule = OuterSchedule.of(config)
+    def __init__(self, live: Callable[[], LiveConfig]) -> None:
+        """``live`` returns the run's config and schedule, as far as the log has told of their changes."""
+        self.live = live
         self._versions: dict[int, _ModelVersion] = {}
-        self._begin(range(config.orchestrator.replicas), 0)
+        self._begin(live().revision.replicas, 0)
         self._committed: set[int] = set()
         self._turns: dict[int, int] = {}
         """By outer step, the slot whose evaluation is awaited."""
@@ -101,7 +101,7 @@ class EvaluationLedger:
                 self._versions.pop(event.replica, None)
                 self._give_up_request(event.replica)
             case control_events.RunRestored():
-                self._restore(event.outer_step, event.inner_step, event.replicas)
+                self._restore(event.outer_step, event.replicas)
 
     def _give_up_request(self, slot: int) -> None:
         if slot == self._asked_slot:
@@ -169,14 +169,14 @@ class EvaluationLedger:
         if outer_step not in self._committed:
             self._committed.add(outer_step)
             self._committed.discard(outer_step - _REMEMBERED)
+            live = self.live()
             if (
-                turn := evaluating_slot(self.schedule, outer_step, self._config.validation.freq, participants)
+                turn := evaluating_slot(live.schedule, outer_step, live.config.validation.freq, participants)
             ) is not None:
                 self._turns[outer_step] = turn
 
-    def _restore(self, outer_step: int, inner_step: int, slots: Iterable[int]) -> None:
+    def _restore(self, outer_step: int, slots: Iterable[int]) -> None:
         """Forget what came after a checkpoint, as it is trained again."""
-        self.schedule = OuterSchedule.of(self._config).resumed_at(outer_step, inner_step)
         self._begin(slots, outer_step)
         self._committed.clear()
         self._lost = {earlier: slot for earlier, slot in (self._lost | self._turns).items() if earlier <= outer_step}
@@ -193,10 +193,10 @@ class EvaluationLedger:
 class Evaluations:
     """Asks replicas for the evaluations that are no one's turn. Does nothing in a run without evaluations."""
 
-    def __init__(self, config: RunConfig, log: EventLog) -> None:
+    def __init__(self, config: RunConfig, log: EventLog, live: Callable[[], LiveConfig]) -> None:
         self._log = log
         self._enabled = config.validation.enable
-        self._ledger = EvaluationLedger(config)
+        self._ledger = EvaluationLedger(live)
         self._start_lock = asyncio.Lock()
         self._attempts_at_start = _ATTEMPTS
         if self._enabled:
@@ -287,4 +287,6 @@ class Evaluations:
             self._report(outer_step, f"replica {slot} was lost, and a later step stands in for it")
 
     def _report(self, outer_step: int, reason: str) -> None:
-        self._log.emit("note", text=f"step {self._ledger.schedule.start(outer_step)} was not evaluated: {reason}")
+        self._log.emit(
+            "note", text=f"step {self._ledger.live().schedule.start(outer_step)} was not evaluated: {reason}"
+        )

@@ -1,22 +1,16 @@
-"""``elastic-train hosts`` in the controller: lists a run's hosts, adds and removes them, and empties removed ones."""
+"""``elastic-train hosts`` in the controller: lists a run's hosts, and adds and removes them."""
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from typing import Any
 
 from elastic_train.config import ConfigError, EnvironmentProblem
 from elastic_train.config.scheduler.host_list import expand
-from elastic_train.events import Record
-from elastic_train.lifecycle import ReplicaState
-from elastic_train.orchestrator import control_events
 from elastic_train.orchestrator.control_socket import Reply, Request
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.scheduler.ssh import SshScheduler
 from elastic_train.orchestrator.slot import ReplicaSlot
-
-_POLL_S = 0.5
 
 
 class HostChanges:
@@ -26,9 +20,6 @@ class HostChanges:
         self._run = run
         self._slots = slots
         self._ssh = run.scheduler if isinstance(run.scheduler, SshScheduler) else None
-        self._hosts_by_slot: dict[int, list[str]] = {}
-        """The hosts of each replica that has some."""
-        run.log.subscribe(self._on_event)
 
     async def answer(self, request: Request) -> Reply:
         """Carry out all changes of a request, or none. The reply has the hosts as they are afterwards."""
@@ -38,16 +29,10 @@ class HostChanges:
                 text = await self._change(expand(request["add"]), expand(request["remove"]))
             except (ConfigError, EnvironmentProblem) as refusal:
                 return {"ok": False, "text": str(refusal).removeprefix("scheduler.hosts: ")}
-        waiting = [slot.slot for slot in self._slots if slot.slot not in self._hosts_by_slot and not slot.state.is_end]
-        return {"ok": True, "text": text, "hosts": self._host_states(), "waiting": waiting}
+        return {"ok": True, "text": text, "hosts": self._host_states(), "waiting": self._waiting()}
 
-    async def keep_draining_removed_hosts(self) -> None:
-        """Drain the replicas on removed or marked hosts. One that starts or heals is drained once it trains."""
-        while not self._run.scheduler.is_local:
-            for slot in self._slots:
-                if self._must_move(slot) and self._may_leave(slot):
-                    await slot.drain(self._run.config.orchestrator.drain_timeout_s)
-            await asyncio.sleep(_POLL_S)
+    def _waiting(self) -> list[int]:
+        return [slot.slot for slot in self._slots if slot.stays and not slot.allocations]
 
     async def _change(self, add: Sequence[str], remove: Sequence[str]) -> str:
         if self._ssh is None:
@@ -62,27 +47,21 @@ class HostChanges:
             for replica, hosts in sorted(self._hosts_by_slot.items())
             if (hosts_to_leave := [host for host in hosts if host in removed])
         ]
+        if add and (free := self._ssh.free_replicas - len(self._waiting())) > 0 and not removed:
+            replicas = sum(slot.stays for slot in self._slots) + free
+            changes.append(f"`elastic-train scale --replicas {replicas}` would train on all hosts")
         text = "; ".join(changes)
         self._run.log.emit("control", request="hosts")
         self._run.log.emit("note", text=text)
         return text
 
-    def _must_move(self, slot: ReplicaSlot) -> bool:
-        return any(map(self._run.scheduler.is_leaving, self._hosts_by_slot.get(slot.slot, ())))
-
-    def _may_leave(self, slot: ReplicaSlot) -> bool:
-        """The last holder of the state stays as a donor, while another replica can still fetch the state from it."""
-        if self._run.draining or slot.state is not ReplicaState.RUNNING:
-            return False
-        others = [other for other in self._slots if other is not slot and not other.state.is_end]
-        holders = self._run.run_attempt.holders
-        if any(other.slot in holders and other.state is ReplicaState.RUNNING for other in others):
-            return True
-        config = self._run.config
-        if not config.diloco.traits.is_resumable or not config.recovery.restores:
-            # The run could not go on from a checkpoint.
-            return False
-        return not (others and (self._ssh is None or self._ssh.serves_a_second_replica))
+    @property
+    def _hosts_by_slot(self) -> dict[int, list[str]]:
+        """The hosts of each replica that has some, with those of its successor."""
+        allocations = {slot.slot: slot.allocations for slot in self._slots}
+        return {
+            slot: [host for one in owned for host in one.host_names] for slot, owned in allocations.items() if owned
+        }
 
     def _host_states(self) -> list[dict[str, Any]]:
         replicas: dict[str, list[int]] = {host: [] for host in (self._ssh.hosts if self._ssh else ())}
@@ -100,10 +79,3 @@ class HostChanges:
         if is_used:
             return "used"
         return "failed" if self._ssh is not None and self._ssh.has_failed(host) else "free"
-
-    def _on_event(self, record: Record) -> None:
-        match event := control_events.control_event(record):
-            case control_events.AllocationGranted():
-                self._hosts_by_slot[event.replica] = event.hosts
-            case control_events.AllocationRequested() | control_events.ReplicaRetired():
-                self._hosts_by_slot.pop(event.replica, None)

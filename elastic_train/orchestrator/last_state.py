@@ -86,7 +86,7 @@ def spare_orphans_if_needed(
         isolated_at: monotonic time by which the ranks are orphans if their host is cut off.
         orphan_surviving_ranks: ``ReplicaActorGroup.orphan_surviving_ranks``.
     """
-    is_cut_off, outer_step, diloco = cause == "host_lost", holder.outer_step, run.config.diloco
+    is_cut_off, outer_step, diloco = cause == "host_lost", holder.outer_step, run.changes.committed.config.diloco
 
     def expect_orphans(at: float | None = None) -> None:
         until = run.clock.monotonic() + OWNERLESS_S + NOTICE_S if at is None else at

@@ -1,7 +1,7 @@
 """Starts and watches the process of the Lighthouse and the registry, and restarts it at the same address.
 
 Replicas only notice a longer wait at a sync. So a restart preserves all they rely on: the addresses, the tokens, and
-the registry's ended incarnations and retired slots. The registry rebuilds its commits from the replicas.
+the registry's ended incarnations and changes of the run. The registry rebuilds its commits from the replicas.
 """
 
 from __future__ import annotations

@@ -21,14 +21,16 @@ from elastic_train.orchestrator.drain import Drain
 from elastic_train.orchestrator.host_changes import HostChanges
 from elastic_train.orchestrator.last_state import log_unreported_checkpoint, write_last_state
 from elastic_train.orchestrator.lighthouse_supervisor import LighthouseSupervisor
+from elastic_train.orchestrator.moves import Moves
 from elastic_train.orchestrator.random_faults import random_faults
+from elastic_train.orchestrator.requests import Requests
 from elastic_train.orchestrator.restore import Restorer, accept_written_end
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals
 from elastic_train.orchestrator.run_start import log_start
 from elastic_train.orchestrator.scheduler.worker_command import unset_variables_note
 from elastic_train.orchestrator.slot import ReplicaSlot, SlotEnd
-from elastic_train.orchestrator.slot_hosts import SlotHosts
+from elastic_train.orchestrator.slots import Slots
 from elastic_train.orchestrator.split_check import SplitCheck
 from elastic_train.orchestrator.wandb_run import WandbRun
 from elastic_train.run_state.state import RunState
@@ -55,21 +57,24 @@ class OrchestrationManager:
         run.on_metrics.append(self._run_state.apply_metrics)
         self._split_check = SplitCheck(run)
         run.log.subscribe(self._split_check.on_event)
-        slots = range(run.config.orchestrator.replicas)
-        self._slots = [ReplicaSlot(SlotHosts(slot, run), run, self._count_live_others) for slot in slots]
+        self._all_slots = Slots(run, self._on_new_slot)
+        self._slots = self._all_slots.all
+        self._requests = Requests(run, self._all_slots, self._run_state)
+        self._moves = Moves(run, self._slots)
         self._lighthouse = LighthouseSupervisor(run, self._kill)
         self._host_changes = HostChanges(run, self._slots)
         self._control = ControlServer(self._answer)
         self._wandb = WandbRun(run, self._run_state)
         self._background: list[asyncio.Task[None]] = []
         self._supervising: list[asyncio.Task[Any]] = []
-        """The tasks that start replicas and services. They outlive a failure of the run, until it has drained."""
+        """The tasks that supervise replicas and services. They outlive a failure of the run, until it has drained."""
         self._slots_ended: asyncio.Task[RunResult] | None = None
 
     async def run(self, signals: ShutdownSignals) -> RunResult:
         """Train to the end of the run, or until it is interrupted. Nothing is left running afterwards."""
         config, log = self._run.config, self._run.log
         await log_start(self._run, self._name)
+        self._run.changes.log_start()
         if note := unset_variables_note(config):
             log.emit("note", text=note)
         run_result = RunResult(status="failed", cause="exception", reason="the controller failed")
@@ -118,69 +123,66 @@ class OrchestrationManager:
                 return self._slots_ended.result()
             return training.result() if has_ended else RunResult(status="interrupted")
         finally:
-            await cancel_all([*tasks, *self._supervising])
+            await asyncio.gather(cancel_all([*tasks, *self._supervising]), self._all_slots.close())
 
     def _is_over(self, slots_ended: asyncio.Future[RunResult]) -> bool:
         """Return whether nothing is left to drain. After an exception, an ended slot may still hold a commit."""
-        return slots_ended.done() and not self._count_live_others(None) and slots_ended.exception() is None
+        return slots_ended.done() and all(slot.state.is_end for slot in self._slots) and slots_ended.exception() is None
 
     async def _train(self) -> RunResult:
         await self._lighthouse.start()
-        slots = {asyncio.ensure_future(slot.run()): slot for slot in self._slots}
+        self._all_slots.start()
         merging = [self._keep_merging(slot) for slot in self._slots]
         watching = (
             self._inject_random_faults(),
-            self._host_changes.keep_draining_removed_hosts(),
+            self._moves.keep_moving(),
+            self._requests.keep_following(),
             self._split_check.keep_judging(),
         )
         evaluating = self._run.evaluations.keep_making_up(self._slots, self._merge_all)
         self._background = [asyncio.ensure_future(work) for work in (*merging, *watching, evaluating)]
         restorer = Restorer(self._run, self._slots, self._merge_all)
-        self._slots_ended = asyncio.ensure_future(self._wait_for_slots(slots))
+        self._slots_ended = asyncio.ensure_future(self._wait_for_slots())
         ends = [self._slots_ended, *map(asyncio.ensure_future, (self._lighthouse.supervise(), restorer.supervise()))]
-        self._supervising = [*slots, *ends]
+        self._supervising = list(ends)
         done, _ = await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         return done.pop().result()
 
-    async def _wait_for_slots(self, slots: dict[asyncio.Task[SlotEnd], ReplicaSlot]) -> RunResult:
+    async def _wait_for_slots(self) -> RunResult:
         """Wait for the slots to end, and have the last state written.
 
         After the first has finished training, the others get a deadline. They are ended only once that state is
         written, since they must go on if the finished ones are lost.
         """
-        loop, config = asyncio.get_running_loop(), self._run.config
-        running = set(slots)
+        loop, config, running = asyncio.get_running_loop(), self._run.config, self._all_slots.tasks
         finished_at: float | None = None
         slot_end: SlotEnd | None = None
         stop: SlotEnd | None = None
         has_lost_writers = False
         while running and (stop is None or any(slot.finished for slot in self._slots)):
-            timeout = None if finished_at is None else _POLL_S
-            done, _ = await asyncio.wait(running, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
-            for task in done:
+            for task in await self._all_slots.take_ended(None if finished_at is None else _POLL_S):
                 slot_end = task.result()
                 if slot_end.stops_run:
                     stop = stop or slot_end
                 if slot_end.state is ReplicaState.FAILED:
-                    self._run.log.emit("run_degraded", live=self._count_live_others(None))
-            running -= done
+                    self._run.log.emit("run_degraded", live=len(self._all_slots.staying))
             if not any(slot.finished for slot in self._slots):
                 continue
             await self._merge_all()
             finished, finished_at = [slot for slot in self._slots if slot.finished], finished_at or loop.time()
-            if any(self._is_awaited(slots[task], finished[0], loop.time() - finished_at) for task in running):
+            if any(self._is_awaited(slot, finished[0], loop.time() - finished_at) for slot in running.values()):
                 continue
             if await write_last_state(self._run, finished, full=not config.checkpoint.last_save_model_only):
                 # The task of a slot that has ended is about to return.
-                for task in [task for task in running if not slots[task].state.is_end]:
-                    task.cancel()
-                    slots[task].apply(Trigger.PEERS_FINISHED)
+                for task, slot in running.items():
+                    if not slot.state.is_end:
+                        task.cancel()
+                        slot.apply(Trigger.PEERS_FINISHED)
                 await self._run.evaluations.evaluate_end(finished)
                 return RunResult(status="succeeded")
-            has_lost_writers = True
-            restarts = {slot.restart_after_lost_end(): slot for slot in finished}
-            self._supervising += restarts
-            slots, running, finished_at = slots | restarts, running.union(restarts), None
+            has_lost_writers, finished_at = True, None
+            for slot in finished:
+                self._all_slots.track(slot.restart_after_lost_end(), slot)
         if stop is not None:
             if has_lost_writers and await accept_written_end(self._run):
                 return RunResult(status="succeeded")
@@ -191,7 +193,7 @@ class OrchestrationManager:
 
     def _is_awaited(self, slot: ReplicaSlot, finished: ReplicaSlot, waited_s: float) -> bool:
         """Return whether the last write waits for a slot. One that it needs for nothing gets only the grace window."""
-        config = self._run.config
+        config = self._run.changes.committed.config
         is_needed = slot.outer_step >= finished.outer_step or self._run.evaluations.is_expected_of(slot.slot)
         is_late = not is_needed and waited_s >= (config.diloco.grace_s or math.inf)
         return slot.state in _IN_THE_RUN and waited_s < config.finish_s and not is_late
@@ -204,6 +206,7 @@ class OrchestrationManager:
     async def _shut_down(self, grace_s: float) -> None:
         await cancel_all(self._background)
         await self._merge_all()
+        self._requests.finish()
         await self._split_check.finish()
         if grace_s:
             await self._run.compile_store.flush()
@@ -224,10 +227,10 @@ class OrchestrationManager:
             if isinstance(outcome, BaseException):
                 logger.error("a replica could not be shut down", exc_info=outcome)
 
-    def _count_live_others(self, slot: int | None) -> int:
-        return sum(1 for other in self._slots if other.slot != slot and not other.state.is_end)
-
     # -- while it runs -----------------------------------------------------------------------------------------------
+
+    def _on_new_slot(self, slot: ReplicaSlot) -> None:
+        self._background.append(asyncio.ensure_future(self._keep_merging(slot)))
 
     async def _keep_merging(self, slot: ReplicaSlot) -> None:
         while True:
@@ -267,22 +270,13 @@ class OrchestrationManager:
             case "inject":
                 return await self._inject(request)
             case "drain":
-                return await self._drain(request)
+                return await self._moves.answer(request)
+            case "scale" | "set" | "checkpoint":
+                return await self._requests.answer(request)
             case "hosts":
                 return await self._host_changes.answer(request)
             case other:
                 return {"ok": False, "text": f"no such request: {other}"}
-
-    async def _drain(self, request: Request) -> Reply:
-        number = int(request["replica"])
-        if not 0 <= number < len(self._slots):
-            return {"ok": False, "text": f"there are {len(self._slots)} replicas, counted from 0"}
-        self._run.log.emit("control", request="drain", replica=number)
-        slot = self._slots[number]
-        if slot.state is not ReplicaState.RUNNING:
-            return {"ok": False, "text": f"replica {number} is {slot.state} and cannot be asked to leave now"}
-        await slot.drain(self._run.config.orchestrator.drain_timeout_s)
-        return {"ok": True, "text": f"replica {number} leaves at its next sync, and is then started again"}
 
     async def _inject(self, request: Request) -> Reply:
         try:

@@ -17,7 +17,7 @@ from elastic_train.config import RecoveryConfig
 from elastic_train.event_types import MAY_FOLLOW_THE_DATA
 
 # A process on the same host would fail again.
-_NEEDS_ANOTHER_HOST = frozenset({"host_lost", "device_error", "outlier"})
+NEEDS_ANOTHER_HOST = frozenset({"host_lost", "device_error", "outlier"})
 # These do not depend on the program, so repeating them at one step proves no defect.
 _NOT_THE_PROGRAM = frozenset({"host_lost", "preempted"})
 _DEADLY = 2
@@ -173,7 +173,7 @@ def decide(
         return _give_up(failure, repeated, live, min_replicas)
     if spent > recovery.restarts_in_place + recovery.reallocations:
         return _give_up(failure, "used up its restarts and reallocations", live, min_replicas)
-    if spent > recovery.restarts_in_place or suspects_host or failure.cause in _NEEDS_ANOTHER_HOST:
+    if spent > recovery.restarts_in_place or suspects_host or failure.cause in NEEDS_ANOTHER_HOST:
         return Reallocate(delay_s, exclude_host=True)
     return RestartInPlace(delay_s)
 

@@ -22,6 +22,7 @@ from pathlib import Path
 
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
 from elastic_train.config.engines import resumable_engines_text
+from elastic_train.config.length import STEPS
 from elastic_train.futures import cancel_all, from_storage
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.orchestrator.drain import ask_to_leave, wait_for_joiners
@@ -34,7 +35,6 @@ from elastic_train.orchestrator.run_end import RunResult
 from elastic_train.orchestrator.slot import ReplicaSlot
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo, CorruptCheckpoint
 from elastic_train.replica.checkpoint.storage import Checkpoint, check, checkpoint_path, step_folders
-from elastic_train.replica.incarnation import schedule_of
 from elastic_train.storage.store_path import StoreRefused, location
 
 logger = logging.getLogger(__name__)
@@ -78,7 +78,7 @@ class Restorer:
         if await accept_written_end(run):
             return RunResult(status="succeeded")
         checkpoint, no_checkpoint_reason = await from_storage(
-            last_checkpoint, run.config, run.folder.path, self._resumed_checkpoint
+            last_checkpoint, run.changes.committed.config, run.folder.path, self._resumed_checkpoint
         )
         failure = RunFailure(
             cause=request.cause,
@@ -228,9 +228,10 @@ class Restorer:
 
     def _begin_run_attempt(self, checkpoint: Checkpoint) -> None:
         previous = self._run.run_attempt
+        self._run.changes.restart_from(checkpoint)
         barrier = StartBarrier(len(self._slots))
         for slot in self._slots:
-            if slot.state.is_end:
+            if not slot.stays:
                 barrier.remove(slot.slot)
         self._run.run_attempt = RunAttempt(
             barrier=barrier,
@@ -246,7 +247,7 @@ async def accept_written_end(run: RunContext) -> bool:
     info = await from_storage(_written_end, run.config, run.folder.path, run.run_attempt)
     if info is None:
         return False
-    schedule = schedule_of(run.config, run.run_attempt.checkpoint)
+    schedule = run.changes.committed.schedule
     text = f"the replicas were lost after the last step, but have written step {info.step}"
     if info.outer_step < schedule.outer_steps:
         # Only the lost replicas had those updates, so a restore could not make up for them.
@@ -260,7 +261,11 @@ def _written_end(config: RunConfig, run_dir: Path, run_attempt: RunAttempt) -> C
     """Return the info of a valid checkpoint of the last step, if the run attempt's replicas have left one."""
     folder = location(config.checkpoint.folder, run_dir)
     info = newest_in(folder)
-    if info is None or info.step < config.training.steps or info.restores != run_attempt.number:
+    if (
+        info is None
+        or info.step < info.history.latest(STEPS, config.training.steps)
+        or info.restores != run_attempt.number
+    ):
         return None
     try:
         check(checkpoint_path(folder, info.step))

@@ -15,6 +15,7 @@ from elastic_train.clock import SystemClock
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, to_toml
 from elastic_train.config.derived import global_step_tokens, learning_rate
 from elastic_train.config.engines import recorded_traits, resumable_engines_text
+from elastic_train.config.live import with_settings
 from elastic_train.config.mixture import training_sources
 from elastic_train.config.model.schema import continuing, model_in
 from elastic_train.config.optimizer_checks import resumed_optimizer
@@ -268,11 +269,6 @@ def _check_fit(checkpoint: Checkpoint, config: RunConfig) -> None:
         ),
         key=len,
     )
-    old_interval, interval = _interval_of(checkpoint), config.diloco.sync_every // config.diloco.fragments
-    # The outer momentum fits only updates of the same length.
-    keeps_momentum = traits.outer_state is not None and not config.diloco.averages_gradients_after(checkpoint.info.step)
-    if old_interval != interval and keeps_momentum:
-        differing.append(f"diloco.sync_every / diloco.fragments was {old_interval:g} and is {interval}")
     if differing:
         raise ConfigError(
             f"the checkpoint {checkpoint.path} is of a run with another config ({'; '.join(differing)}): give these "
@@ -317,6 +313,7 @@ def resume_notes(
     return [
         f"the run goes on from {checkpoint.path} (step {checkpoint.info.step} of {config.training.steps})",
         *_averaging_notes(config, checkpoint),
+        *_interval_notes(config, checkpoint),
         *_schedule_notes(config, checkpoint),
         *_staying_notes(
             [folder for folder in folders if folder.resolve() not in pruned_folders and step_folders(folder)]
@@ -341,6 +338,16 @@ def _averaging_notes(config: RunConfig, checkpoint: Checkpoint) -> Iterator[str]
         )
     if does and (folder := resumed_run(checkpoint.path)) is not None and (old_config := config_in(folder)):
         yield from _batch_notes(config, old_config)
+
+
+def _interval_notes(config: RunConfig, checkpoint: Checkpoint) -> Iterator[str]:
+    diloco, step = config.diloco, checkpoint.info.step
+    traits, sync_every = recorded_traits(checkpoint.info.origin, step), diloco.sync_every_at(step)
+    old_interval, interval = _interval_of(checkpoint), sync_every // diloco.fragments
+    if traits and traits.outer_state and not diloco.averages_gradients_after(step) and old_interval != interval:
+        yield f"the replicas synced every {old_interval:g} steps, and from now on every {interval}"
+    if sync_every != diloco.sync_every:
+        yield f"diloco.sync_every_from_step has replaced diloco.sync_every = {diloco.sync_every} by {sync_every}"
 
 
 def _batch_notes(config: RunConfig, old_config: RunConfig) -> Iterator[str]:
@@ -369,6 +376,7 @@ def _schedule_notes(config: RunConfig, checkpoint: Checkpoint) -> Iterator[str]:
         )
     if old_config is None:
         return
+    old_config = with_settings(old_config, {key: values[-1] for key, values in checkpoint.info.history.changes.items()})
     step, steps = checkpoint.info.step, config.training.steps
     if (old_config.training.steps, old_config.lr_scheduler, old_config.optimizer.lr) == (
         steps,

@@ -15,6 +15,7 @@ from typing import NamedTuple, Protocol
 from elastic_train import runtime
 from elastic_train.clock import SystemClock
 from elastic_train.config import EnvironmentProblem, RunConfig
+from elastic_train.config.live import REPLICAS, ConfigHistory
 from elastic_train.config.parallelism import machine_problem
 from elastic_train.data.host_cache.corpus import tokenizer_folder
 from elastic_train.data.host_cache.preparation import prepare
@@ -42,7 +43,13 @@ from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals, treat
 from elastic_train.orchestrator.scheduler import check_scheduler
 from elastic_train.orchestrator.storage_notes import StorageNotes, flush_last_lines
 from elastic_train.orchestrator.store_runs import publish_run_files, require_store
-from elastic_train.process_setup import bypass_proxy, choose_temporary_folder, relayed_console, stderr_to
+from elastic_train.process_setup import (
+    bypass_proxy,
+    choose_temporary_folder,
+    raise_open_file_limit,
+    relayed_console,
+    stderr_to,
+)
 from elastic_train.release import code_digest, full_version
 from elastic_train.replica.checkpoint.job_record import JobRecord
 from elastic_train.replica.checkpoint.storage import Checkpoint
@@ -86,6 +93,7 @@ def run(
     job: JobRecord | None = None,
     code: bytes = b"",
     epochs: float | None = None,
+    history: ConfigHistory | None = None,
 ) -> RunResult:
     """Run a training from its start to its end. Nothing is left running afterwards but Monarch's client.
 
@@ -97,6 +105,7 @@ def run(
         job: the job that the run is part of, if the controller is one.
         code: the user's modules, from the config's inspection.
         epochs: that the config's steps were counted from.
+        history: what the run inherits of earlier changes, and which of its settings it has chosen.
 
     Raises:
         ConfigError: the config does not match that run's checkpoint.
@@ -110,7 +119,7 @@ def run(
         code_digest()
     notes = (*notes, *filter(None, [choose_temporary_folder()]))
     with serving_if_slow():
-        return _check_and_run(config, notes, name, run_dir, resume, view, job, code, epochs)
+        return _check_and_run(config, notes, name, run_dir, resume, view, job, code, epochs, history or ConfigHistory())
 
 
 def _check_and_run(
@@ -123,6 +132,7 @@ def _check_and_run(
     job: JobRecord | None,
     code: bytes,
     epochs: float | None,
+    history: ConfigHistory,
 ) -> RunResult:
     notes = (*notes, *check_inputs(config, resumes=resume is not None, previews=False))
     _check_accelerators(config)
@@ -168,15 +178,19 @@ def _check_and_run(
         data = dataclasses.replace(data, epochs=epochs)
         run_folder.create(config, name, folder.path, partial(_store_inputs, config, data, code, job))
         monarch_env.configure()
+        most_replicas = max(config.orchestrator.most_replicas, history.latest(REPLICAS, 0))
+        raise_open_file_limit()
         view.start()
         try:
-            local_slots = range(config.orchestrator.replicas if config.scheduler.kind == "local" else 0)
+            local_slots = range(most_replicas if config.scheduler.kind == "local" else 0)
             with (
                 stderr_to(folder.controller_log),
                 relayed_console(),
                 keep_segments(local_slots, config.orchestrator.procs_per_replica),
             ):
-                return asyncio.run(_run(addressed, data, code, (*notes, *start_notes), folder, name, checkpoint, view))
+                return asyncio.run(
+                    _run(addressed, history, data, code, (*notes, *start_notes), folder, name, checkpoint, view)
+                )
         finally:
             view.stop()
 
@@ -279,6 +293,7 @@ def _prepare_data(
 
 async def _run(
     config: RunConfig,
+    history: ConfigHistory,
     data: RunData,
     code: bytes,
     notes: tuple[str, ...],
@@ -308,6 +323,7 @@ async def _run(
     scheduler = make_scheduler(config, folder.host_logs, lambda text: log.emit("note", text=text))
     context = RunContext(
         config=config,
+        history=history,
         data=data,
         code=code,
         earlier_checkpoints=() if checkpoint is None else leading_to(checkpoint),
@@ -316,7 +332,9 @@ async def _run(
         metrics=metrics,
         clock=clock,
         scheduler=scheduler,
-        run_attempt=RunAttempt(barrier=StartBarrier(config.orchestrator.replicas), checkpoint=checkpoint),
+        run_attempt=RunAttempt(
+            barrier=StartBarrier(history.latest(REPLICAS, config.orchestrator.replicas)), checkpoint=checkpoint
+        ),
         on_metrics=[view.on_metrics],
     )
     for note in filter(None, (*notes, certificate_note, tls_note(config))):

@@ -61,8 +61,12 @@ class StartBarrier:
             self._must_restart_timeout = True
             self._change.set()
 
+    def add(self, slot: int) -> None:
+        """Wait for ``slot`` too, unless the barrier is open."""
+        self._expected.add(slot)
+
     def remove(self, slot: int) -> None:
-        """Stop waiting for the retired ``slot``."""
+        """Stop waiting for ``slot``, which was retired or removed."""
         self._ready.discard(slot)
         self._expected.discard(slot)
         self._change.set()

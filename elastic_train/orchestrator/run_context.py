@@ -10,9 +10,10 @@ from functools import cached_property
 from elastic_train import runtime
 from elastic_train.clock import Clock
 from elastic_train.config import RunConfig
+from elastic_train.config.live import ConfigHistory
 from elastic_train.data.run_data import RunData
 from elastic_train.events import EventLog, Record
-from elastic_train.lighthouse.members import Holdings
+from elastic_train.lighthouse.members import Holdings, RunChange
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.machine_limits import usable_cores
 from elastic_train.net.tls import tls_of
@@ -20,6 +21,7 @@ from elastic_train.orchestrator.compile_store import CompileStore
 from elastic_train.orchestrator.evaluations import Evaluations
 from elastic_train.orchestrator.restart_policy import Failure, is_deadly
 from elastic_train.orchestrator.run_attempt import RunAttempt
+from elastic_train.orchestrator.run_changes import RunChanges
 from elastic_train.orchestrator.run_folder import RunFolder
 from elastic_train.orchestrator.scheduler import Scheduler
 from elastic_train.orchestrator.standbys import StandbyGate
@@ -32,6 +34,7 @@ class RunContext:
     """What all slots of a run share."""
 
     config: RunConfig
+    """As the run began. ``changes`` has the values that have changed since."""
     folder: RunFolder
     log: EventLog
     metrics: Lines
@@ -46,6 +49,8 @@ class RunContext:
     code: bytes = b""
     """The user's modules, as they were when the run began."""
     earlier_checkpoints: tuple[StepFolder, ...] = ()
+    """As in ``Incarnation``."""
+    history: ConfigHistory = field(default_factory=ConfigHistory)
     """As in ``Incarnation``."""
     lighthouse: str = ""
     """The Lighthouse's address, once it is known."""
@@ -82,9 +87,18 @@ class RunContext:
             self.log.emit("note", text=text)
 
     @cached_property
+    def changes(self) -> RunChanges:
+        """The changes of the live run. It follows the log from its first use, in the first run attempt."""
+        return RunChanges(self.config, self.history, self.run_attempt.checkpoint, self.log, self._publish)
+
+    def _publish(self, change: RunChange) -> None:
+        if self.registry:
+            self.registry_client.report_change(change)
+
+    @cached_property
     def evaluations(self) -> Evaluations:
         """Asks for the evaluations that are no replica's turn. It follows the log from its first use."""
-        return Evaluations(self.config, self.log)
+        return Evaluations(self.config, self.log, lambda: self.changes.committed)
 
     @cached_property
     def compile_store(self) -> CompileStore:

@@ -34,7 +34,7 @@ from elastic_train.storage.store_path import Location, StoreRefused
 _MOST_STEPS = 2**53
 
 
-class _Progress(NamedTuple):
+class Progress(NamedTuple):
     """How far a run has come."""
 
     step: int = 0
@@ -114,17 +114,17 @@ def source_sizes(config: RunConfig, resumed: RunData | None = None) -> list[int]
     return [size or 1 for size in sizes]
 
 
-def length_of(config: RunConfig, epochs: float, sizes: Sequence[int], done: _Progress | None = None) -> Length:
+def length_of(config: RunConfig, epochs: float, sizes: Sequence[int], done: Progress | None = None) -> Length:
     """Return the step by which all replicas together have read that many epochs of sources of these sizes.
 
     Raises:
         ConfigError: they have done so already, or the steps are beyond counting.
     """
-    size, of_step, (step, read) = sum(sizes), global_step_tokens(config), done or _Progress()
+    size, of_step, (step, read) = sum(sizes), global_step_tokens(config), done or Progress()
     setting = f"{EPOCHS} = {epochs:g}"
     if read >= epochs * size:
         raise ConfigError(
-            f"the resumed run has made {epochs_text(read / size)} by step {step}, and {setting}: raise it, as it "
+            f"the run has made {epochs_text(read / size)} by step {step}, and {setting}: raise it, as it "
             "counts from step 0"
         )
     to_come = (epochs * size - read) / of_step
@@ -163,7 +163,7 @@ def _resumed_length(config: RunConfig, resume: Location) -> Length:
     old_tokens, tokens = global_step_tokens(old_config or config), global_step_tokens(config)
 
     def counted() -> Length:
-        if (checkpoint := _likely_checkpoint(config, resume)) is None:
+        if (checkpoint := likely_checkpoint(config, resume)) is None:
             return length_of(config, epochs, source_sizes(config))
         info = checkpoint.info
         data, _ = resume_data(config, pin_data(config, resumes=True), checkpoint.path, info.origin)
@@ -174,7 +174,7 @@ def _resumed_length(config: RunConfig, resume: Location) -> Length:
 
             by_section = tokens_read(config, data, checkpoint.path, tensor_reader(checkpoint.path))
             read = sum(by_section[source.selection.section] for source in sources)
-        return length_of(config, epochs, source_sizes(config, data), _Progress(info.step, read))
+        return length_of(config, epochs, source_sizes(config, data), Progress(info.step, read))
 
     if earlier.steps is None or earlier.epochs != epochs:
         return counted()
@@ -196,7 +196,7 @@ def _stored_length(folder: Location) -> Length:
     return Length(stored_settings(folder, "training").get("steps"), None if data is None else data.epochs)
 
 
-def _likely_checkpoint(config: RunConfig, resume: Location) -> Checkpoint | None:
+def likely_checkpoint(config: RunConfig, resume: Location) -> Checkpoint | None:
     """Return the checkpoint that the run will resume, by the manifests alone: verifying one reads all its bytes.
 
     If the run takes another one of the same run, the count is off only by what replicas missed between the two.

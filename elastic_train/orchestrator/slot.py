@@ -8,20 +8,21 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, TypeVar
 
 from elastic_train.config.fault_spec import FaultSpec
 from elastic_train.event_types import ASKED_TO_LEAVE, PREEMPTED
 from elastic_train.events import Record
-from elastic_train.futures import cancel_all
+from elastic_train.futures import cancel_all, first_of
 from elastic_train.lifecycle import IllegalTransition, ReplicaLifecycle, ReplicaState, Trigger
 from elastic_train.orchestrator import control_events
 from elastic_train.orchestrator.actor_group import ReplicaActorGroup
 from elastic_train.orchestrator.actor_handle import ReplicaActorLost
 from elastic_train.orchestrator.last_state import save_unless_safe, spare_orphans_if_needed
 from elastic_train.orchestrator.restart_policy import (
+    NEEDS_ANOTHER_HOST,
     Failure,
     Reallocate,
     RequestRestore,
@@ -32,13 +33,17 @@ from elastic_train.orchestrator.restart_policy import (
 )
 from elastic_train.orchestrator.run_attempt import RunAttempt, RunAttemptEnded
 from elastic_train.orchestrator.run_context import RunContext
+from elastic_train.orchestrator.scheduler import Allocation
 from elastic_train.orchestrator.slot_hosts import SlotHosts
 from elastic_train.orchestrator.standbys import StandbyKeeper
+from elastic_train.orchestrator.successor import HostRequest, Successor
 from elastic_train.replica.checkpoint.storage import NotWritten
 from elastic_train.replica.health.failure import ReplicaFailure
-from elastic_train.replica.incarnation import Incarnation, TrainEnd, TrainResult, schedule_of
+from elastic_train.replica.incarnation import Incarnation, TrainEnd, TrainResult
 
 logger = logging.getLogger(__name__)
+
+_Result = TypeVar("_Result")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,7 +71,18 @@ class ReplicaSlot:
         self._count_live_others = count_live_others
         self._hosts = hosts
         hosts.segments.subscribe(self._on_event)
-        self._standbys = StandbyKeeper(self.slot, run.standby_gate, lambda: hosts.actor_group)
+        self._standbys = StandbyKeeper(self.slot, run.standby_gate, lambda: self._hosts.actor_group)
+        self.host_request: HostRequest | None = None
+        """For the hosts of its next incarnation."""
+        self.successor: Successor | None = None
+        self.is_removed = False
+        """Whether ``scale`` has taken it out of the run. It then ends, once the others have its data."""
+        self.has_trained = False
+        """Whether it has been in a quorum since it was added."""
+        self.faulty_hosts: set[str] = set()
+        """Those on which a device or an update of it has failed."""
+        self._gives_up_start = asyncio.Event()
+        """Set if it is removed before its incarnation trains."""
         self.finished = False
         """Whether this slot trained to the end and holds the final state."""
         self.has_left = False
@@ -91,6 +107,22 @@ class ReplicaSlot:
     @property
     def state(self) -> ReplicaState:
         return self.lifecycle.state
+
+    @property
+    def stays(self) -> bool:
+        """Whether it belongs to the run, and is not on its way out."""
+        return not (self.is_removed or self.state.is_end)
+
+    @property
+    def allocation(self) -> Allocation | None:
+        return self._hosts.allocation
+
+    @property
+    def allocations(self) -> list[Allocation]:
+        """Its own hosts, and those that it will move to."""
+        granted = None if self.host_request is None else self.host_request.allocation
+        started = None if self.successor is None else self.successor.hosts.allocation
+        return list(dict.fromkeys(one for one in (self.allocation, granted, started) if one is not None))
 
     @property
     def outer_step(self) -> int:
@@ -123,11 +155,12 @@ class ReplicaSlot:
 
     async def _run_to_end(self) -> SlotEnd:
         while True:
-            if self._hosts.allocation is None and not self._is_draining():
-                await self._hosts.allocate()
-                self.apply(Trigger.ALLOCATED)
+            if not (self._is_draining() or self._is_removed()):
+                await self._get_hosts()
             if self._is_draining():
                 return self._stop_for_drain()
+            if self._is_removed():
+                return await self._end_as_removed()
             try:
                 outcome = await self._run_incarnation()
             except RunAttemptEnded:
@@ -136,11 +169,12 @@ class ReplicaSlot:
             await self.merge_events()
             self._standbys.training.clear()
             self.is_healing = False
+            if outcome is None:
+                continue
             if outcome is TrainResult.FINISHED:
                 self.finished = True
                 # Its last events may be lost with its host.
-                schedule = schedule_of(self._run.config, self._run_attempt.checkpoint)
-                self._run_attempt.outer_steps[self.slot] = schedule.outer_steps
+                self._run_attempt.outer_steps[self.slot] = self._run.changes.committed.schedule.outer_steps
                 # No watchdog looks after it any more, so its death would show only when it is to write.
                 self._run_attempt.leaving.add(self.slot)
                 self.apply(Trigger.FINISHED)
@@ -157,6 +191,8 @@ class ReplicaSlot:
                 if self._is_draining():
                     self.apply(Trigger.DRAINED if self.state is ReplicaState.DRAINING else Trigger.STOP)
                     return SlotEnd(state=self.state)
+                if self._is_removed():
+                    continue
                 run_attempt = self._run_attempt
                 if run_attempt.is_closing or run_attempt.restore_request or run_attempt is not self._run.run_attempt:
                     await self._wait_for_restore()
@@ -166,9 +202,79 @@ class ReplicaSlot:
             if slot_end is not None:
                 return slot_end
 
+    async def _get_hosts(self) -> None:
+        """Make sure that the slot has hosts: those of its successor, those that were asked for, or any."""
+        if self.successor is not None and self.allocation is not None:
+            await self._release_hosts("")
+        if self.successor is not None:
+            self._hosts = self.successor.hosts
+            await self._hosts.allocate()
+        elif self.allocation is None:
+            if (request := self.host_request) is not None and request.avoid and request.allocation is None:
+                # No other hosts have come, and the old ones may serve again.
+                await request.withdraw()
+                request = None
+            self.host_request = request
+            # If the slot ends first, the request stays, so that hosts which came too late are given back.
+            await self._unless_removed(self._take_hosts(request))
+        if self.state is ReplicaState.PENDING and self.allocation is not None:
+            self.apply(Trigger.ALLOCATED)
+
+    async def _take_hosts(self, request: HostRequest | None) -> None:
+        await self._hosts.allocate(None if request is None else request.allocating)
+        self.host_request = None
+
+    async def _unless_removed(self, work: Awaitable[_Result]) -> _Result | None:
+        """Return the result of a part of a start; None if the slot is removed first."""
+        working = asyncio.ensure_future(work)
+        await first_of(working, self._gives_up_start.wait())
+        return None if working.cancelled() else working.result()
+
+    def add(self, reason: str, host_request: HostRequest | None) -> None:
+        """Prepare for ``run`` in a run that has begun. A slot that has ended gets a full restart budget."""
+        self._run.log.emit("replica_added", replica=self.slot, reason=reason)
+        if self.state.is_end:
+            self.apply(Trigger.ADD)
+        self.host_request, self._failures, self._failed_in = host_request, [], -1
+        self.is_removed = self.has_trained = self.has_left = False
+        self._gives_up_start.clear()
+        self._run.run_attempt.barrier.add(self.slot)
+
+    def remove(self) -> None:
+        """Let the slot end. A replica that trains learns of that from a commit, and leaves by itself."""
+        self.is_removed = True
+        if self._released_in != self._incarnation_number or self.state in (ReplicaState.PENDING, ReplicaState.BACKOFF):
+            self._gives_up_start.set()
+
+    def request_successor(self, reason: str, avoid: Collection[str]) -> None:
+        """Ask for the hosts of the next incarnation while this one trains on, unless that was done."""
+        if self.host_request is None and self.successor is None:
+            self._run.log.emit(
+                "successor_requested", replica=self.slot, incarnation=self._incarnation_number, reason=reason
+            )
+            self.host_request = HostRequest(self.slot, self._run, avoid)
+
+    def start_successor(self) -> None:
+        """Start the next incarnation on the hosts that were granted. This one must train."""
+        assert self.host_request is not None
+        allocation = self.host_request.allocation
+        assert allocation is not None
+        number, hosts, self.host_request = self._incarnation_number, SlotHosts(self.slot, self._run), None
+        self._run.log.emit("successor_started", replica=self.slot, incarnation=number, hosts=allocation.host_names)
+        hosts.use(allocation)
+        hosts.segments.subscribe(self._on_event)
+        incarnation = replace(
+            self._describe(number + 1, hosts), added_in=self._run.changes.add(self.slot), is_successor=True
+        )
+        self.successor = Successor(hosts, incarnation, self._run, self._emit)
+
     def _is_draining(self) -> bool:
         """Read the flag afresh. It may change at any ``await``."""
         return self._run.draining
+
+    def _is_removed(self) -> bool:
+        """Likewise."""
+        return self.is_removed
 
     def _stop_for_drain(self, failure: Failure | None = None) -> SlotEnd:
         """End the slot without a restart, because the run is interrupted."""
@@ -270,7 +376,7 @@ class ReplicaSlot:
     async def finish_write(self) -> None:
         """After training, wait for a periodic checkpoint under way, unless the storage has a later one."""
         is_wanted = (self.has_left or self.finished) and self.outer_step > self._run_attempt.stored_step
-        if is_wanted and self._run.config.checkpoint.enable and self._hosts.actor_group is not None:
+        if is_wanted and self._hosts.actor_group is not None:
             with contextlib.suppress(ReplicaActorLost):
                 await self._hosts.actor_group.finish_write()
             await self.merge_events()
@@ -287,19 +393,23 @@ class ReplicaSlot:
         if self._hosts.actor_group is not None:
             await self._hosts.actor_group.make_up_evaluation(outer_step)
 
-    async def shut_down(
-        self, grace_s: float | None = None, *, failed: bool = False, wait_until_dead: bool = False
-    ) -> None:
-        """End the slot's processes and release its hosts.
+    async def shut_down(self, grace_s: float | None = None, *, wait_until_dead: bool = False) -> None:
+        """End the slot's processes and release its hosts, also those of a successor.
 
         Args:
             grace_s: how long they may take to end by themselves; None: ``recovery.stop_timeout_s``.
-            failed: whether the next allocation should avoid these hosts.
             wait_until_dead: whether to wait until all processes on a lost host are dead. Peers rely on that.
         """
         if grace_s is None:
             grace_s = self._run.config.recovery.stop_timeout_s
-        await self._hosts.release(self._incarnation_number, grace_s, failed=failed, wait_until_dead=wait_until_dead)
+        await self._hosts.release(self._incarnation_number, grace_s, failed=False, wait_until_dead=wait_until_dead)
+        if (successor := self.successor) is not None:
+            await successor.abandon()
+            self._hosts, self._incarnation_number, self.successor = successor.hosts, successor.incarnation.number, None
+            await self._hosts.release(self._incarnation_number, 0.0, failed=False, wait_until_dead=wait_until_dead)
+        if (request := self.host_request) is not None:
+            self.host_request = None
+            await request.withdraw()
 
     def apply(self, trigger: Trigger) -> None:
         """Apply a lifecycle transition and log it."""
@@ -320,26 +430,43 @@ class ReplicaSlot:
         if new_state is ReplicaState.BACKOFF or new_state.is_end:
             self._run.standby_gate.on_start_ended(self.slot)
         if new_state is ReplicaState.RUNNING and old_state is not ReplicaState.RUNNING:
-            self._running_since = self._run.clock.monotonic()
+            self._running_since, self.has_trained = self._run.clock.monotonic(), True
 
     # -- one incarnation -------------------------------------------------------------------------------------------
 
-    async def _run_incarnation(self) -> TrainEnd | ReplicaFailure:
-        """Run one incarnation, from the start of its processes to its end."""
-        run, allocation = self._run, self._hosts.allocation
-        assert allocation is not None, "hosts are allocated first"
-        self._incarnation_number += 1
+    async def _run_incarnation(self) -> TrainEnd | ReplicaFailure | None:
+        """Run one incarnation, from the start of its processes to its end. None: it was removed before it trained."""
+        run, successor = self._run, self.successor
+        if successor is not None and successor.run_attempt is not run.run_attempt:
+            # It was to join a run attempt that is over.
+            await successor.abandon()
+            self._incarnation_number, successor = successor.incarnation.number, None
+        self._incarnation_number, self.successor = self._incarnation_number + 1, None
         self._standbys.training.clear()
         self._running_since = None
         self._run_attempt = run_attempt = run.run_attempt
         self.has_left = self.is_healing = False
         run_attempt.outer_steps.pop(self.slot, None)
         run_attempt.leaving.discard(self.slot)
-        self._hosts.segments.incarnation = incarnation = Incarnation(
+        incarnation = successor.incarnation if successor else self._describe(self._incarnation_number, self._hosts)
+        self._hosts.segments.incarnation = incarnation
+        try:
+            training = self._train_to_end(incarnation, run_attempt, successor)
+            return await run_attempt.run_until_ended(self._unless_removed(training))
+        except ReplicaActorLost as lost:
+            return self._log_failure(self._hosts.abandon_actor_group(lost, self._spare_orphans(lost)))
+        finally:
+            if successor is not None:
+                await successor.abandon()
+
+    def _describe(self, number: int, hosts: SlotHosts) -> Incarnation:
+        run, run_attempt, allocation = self._run, self._run.run_attempt, hosts.allocation
+        assert allocation is not None, "hosts are allocated first"
+        return Incarnation(
             config=run.config,
             run_dir=run.folder.path,
             slot=self.slot,
-            number=self._incarnation_number,
+            number=number,
             joining=run_attempt.barrier.is_open,
             lighthouse=run.lighthouse,
             hosts=tuple(host.address for host in allocation.hosts),
@@ -355,12 +482,10 @@ class ReplicaSlot:
             earlier_checkpoints=run.earlier_checkpoints,
             restores=run_attempt.number,
             quorums_before=run_attempt.quorums_before,
-            environment=self._hosts.environment() if allocation.is_here else (),
+            revision=run.changes.start,
+            history=run.history,
+            environment=hosts.environment() if allocation.is_here else (),
         )
-        try:
-            return await run_attempt.run_until_ended(self._train_to_end(incarnation, run_attempt))
-        except ReplicaActorLost as lost:
-            return self._log_failure(self._hosts.abandon_actor_group(lost, self._spare_orphans(lost)))
 
     def _spare_orphans(self, lost: ReplicaActorLost) -> asyncio.Future[None] | None:
         """Return a task to await before a lost actor's ranks are killed. They may be alive, and write the state."""
@@ -374,7 +499,7 @@ class ReplicaSlot:
             self._run, run_attempt, self, cause, isolated_at, actor_group.orphan_surviving_ranks
         )
 
-    async def _train_to_end(self, incarnation: Incarnation, run_attempt: RunAttempt) -> TrainEnd | ReplicaFailure:
+    async def _start(self, incarnation: Incarnation, run_attempt: RunAttempt) -> ReplicaFailure | None:
         await self._hosts.wait_for_spared_orphans()
         async with self._run.local_starts if self._run.scheduler.is_local else contextlib.nullcontext():
             actor_group = self._hosts.ensure_actor_group(self._incarnation_number, self._emit)
@@ -383,21 +508,36 @@ class ReplicaSlot:
                 if (failure := await actor_group.prepare_data(incarnation, data)) is not None:
                     return failure
                 self._hosts.has_data = True
-                # Others may have been released meanwhile.
-                incarnation = replace(incarnation, joining=run_attempt.barrier.is_open)
-                self._hosts.segments.incarnation = incarnation
+            if self.is_removed:
+                return None
+            # Others may have been released meanwhile. A new slot gets data only now: its hosts may have taken hours.
+            incarnation = replace(
+                incarnation, joining=run_attempt.barrier.is_open, added_in=self._run.changes.add(self.slot)
+            )
+            self._hosts.segments.incarnation = incarnation
             run_attempt.barrier.mark_unblocked(self.slot)
             self._run.standby_gate.on_start_began(self.slot)
-            if (failure := await actor_group.start(incarnation)) is not None:
-                return failure
+            return await actor_group.start(incarnation)
+
+    async def _train_to_end(
+        self, incarnation: Incarnation, run_attempt: RunAttempt, successor: Successor | None
+    ) -> TrainEnd | ReplicaFailure | None:
+        failure = await (successor.take_over() if successor else self._start(incarnation, run_attempt))
+        if failure is not None or self._is_removed():
+            return failure
+        actor_group, started = self._hosts.actor_group, self._hosts.segments.incarnation
+        assert actor_group is not None
+        assert started is not None
         self._run.ready_incarnations[self.slot] = incarnation.number
         self.apply(Trigger.READY)
-        if incarnation.joining:
+        if started.joining:
             return await self._join(actor_group, late=False)
         if (failure := await self._run.evaluations.evaluate_start(self, run_attempt)) is not None:
             return failure
         # The log must show this incarnation's start before the barrier opens.
         await self.merge_events()
+        if self._is_removed():
+            return None
         if run_attempt.barrier.is_open:
             text = f"replica {self.slot} was not ready within orchestrator.start_timeout_s: it joins the others now"
             self._run.log.emit("note", text=text)
@@ -535,8 +675,12 @@ class ReplicaSlot:
         self._failures.append(failure)
         run.record_failure(failure)
         self._run_attempt.holders.discard(self.slot)
+        if failure.host and failure.cause in NEEDS_ANOTHER_HOST and failure.cause != "host_lost":
+            self.faulty_hosts.add(failure.host)
         if self._is_draining():
             return self._stop_for_drain(failure)
+        if self.is_removed:
+            return None
         decision = decide(
             failure,
             history,
@@ -547,6 +691,8 @@ class ReplicaSlot:
             recovery=run.config.recovery,
             jitter=run.jitter.random(),
         )
+        if isinstance(decision, RestartInPlace) and self.successor is not None:
+            decision = Reallocate(0.0, exclude_host=False)
         match decision:
             case RequestRestore():
                 self._run_attempt.request_restore(decision)
@@ -584,16 +730,31 @@ class ReplicaSlot:
             await self._run_attempt.wait_for_donor()
 
         with contextlib.suppress(RunAttemptEnded):
-            await self._run_attempt.run_until_ended(pause())
+            await self._run_attempt.run_until_ended(self._unless_removed(pause()))
 
     async def _release_hosts(self, cause: str, *, failed: bool = False) -> None:
         self._hosts.log_loss(self._incarnation_number, cause)
-        await self.shut_down(failed=failed, wait_until_dead=True)
+        grace_s = self._run.config.recovery.stop_timeout_s
+        await self._hosts.release(self._incarnation_number, grace_s, failed=failed, wait_until_dead=True)
 
     async def _retire(self, cause: str) -> SlotEnd:
         self._run.log.emit("replica_retired", replica=self.slot, incarnation=self._incarnation_number, cause=cause)
         self.apply(Trigger.RETIRE)
-        self._run.run_attempt.barrier.remove(self.slot)
-        await self._release_hosts(cause)
-        self._hosts.retire()
+        self._hosts.log_loss(self._incarnation_number, cause)
+        await self._vacate()
         return SlotEnd(state=self.state, cause=cause, reason=self._failures[-1].error)
+
+    async def _end_as_removed(self) -> SlotEnd:
+        self._run.log.emit("replica_removed", replica=self.slot, incarnation=max(self._incarnation_number, 0))
+        self.has_left = False
+        self._run_attempt.holders.discard(self.slot)
+        self.apply(Trigger.STOP)
+        await self._vacate()
+        return SlotEnd(state=self.state)
+
+    async def _vacate(self) -> None:
+        """End the slot's processes, and only then let the other replicas read its data."""
+        self._run.run_attempt.barrier.remove(self.slot)
+        await self.shut_down(wait_until_dead=True)
+        if not self._hosts.has_processes:
+            self._run.changes.vacate(self.slot)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+from collections.abc import Awaitable
 from functools import partial
 
 from elastic_train.event_types import SUPERVISOR
@@ -22,7 +23,6 @@ from elastic_train.replica.incarnation import SegmentOffsets
 
 logger = logging.getLogger(__name__)
 
-_RETRY_S = 1.0
 _ISOLATION_MARGIN_S = 2.0
 """Margin on the isolation timeout, for an isolated replica to end itself."""
 
@@ -41,7 +41,6 @@ class SlotHosts:
         self.has_data = False
         """Whether the run's data is prepared on the hosts of the present allocation."""
         self.segments = SegmentMerger(slot, run, lambda: self.actor_group)
-        self._reporting: asyncio.Task[None] | None = None
         self._stopping_survivors: asyncio.Future[None] | None = None
         """Shuts down the previous actor group after one of its actors was lost."""
         self._sparing: asyncio.Future[None] | None = None
@@ -55,15 +54,20 @@ class SlotHosts:
         """Time of the last heartbeat from the allocation's remote hosts."""
         self._background: set[asyncio.Future[None]] = set()
 
-    async def allocate(self) -> None:
-        """Wait until the scheduler grants hosts."""
-        name = f"replica_{self.slot}"
+    async def allocate(self, allocating: Awaitable[Allocation] | None = None) -> None:
+        """Wait until the scheduler grants hosts: those that were asked for before, if ``allocating`` is given."""
         self._run.log.emit("allocation_requested", replica=self.slot)
         self._run.run_attempt.barrier.mark_blocked(self.slot)
-        self.allocation = await self._run.scheduler.allocate(name)
-        # The controller has prepared it on its own host.
-        self.has_data = self.allocation.is_here
+        if self.allocation is None:
+            self.use(await (allocating or self._run.scheduler.allocate(f"replica_{self.slot}")))
+        assert self.allocation is not None
         self._run.log.emit("allocation_granted", replica=self.slot, hosts=self.allocation.host_names)
+
+    def use(self, allocation: Allocation) -> None:
+        """Take granted hosts, without an event."""
+        self.allocation = allocation
+        # The controller has prepared it on its own host.
+        self.has_data = allocation.is_here
         self._silent_since = None
         if not self.allocation.is_here:
             # A new remote allocation has empty segments. A local one continues the same segment.
@@ -169,8 +173,6 @@ class SlotHosts:
 
     async def release(self, number: int, grace_s: float, *, failed: bool, wait_until_dead: bool) -> None:
         """Carry out ``ReplicaSlot.shut_down``. ``number`` is the current incarnation."""
-        if self._reporting is not None:
-            self._reporting.cancel()
         if self._sparing is not None and not wait_until_dead:
             self._sparing.cancel()
         if self._stopping_survivors is not None:
@@ -226,15 +228,7 @@ class SlotHosts:
         if self._run.registry and number >= 0:
             await asyncio.to_thread(self._run.registry_client.report_ended, self.slot, number)
 
-    def retire(self) -> None:
-        """Begin to report the slot's retirement, after ``release``."""
-        # Its processes must be dead first, because other replicas then read its data.
-        if self._run.registry and not (
-            self._run.scheduler.is_local and any(is_alive(process) for process in self._processes)
-        ):
-            self._reporting = asyncio.ensure_future(self._report_retired())
-
-    async def _report_retired(self) -> None:
-        """Report the retirement to the registry, so that other replicas take over this slot's data."""
-        while not await asyncio.to_thread(self._run.registry_client.report_retired, self.slot):
-            await asyncio.sleep(_RETRY_S)
+    @property
+    def has_processes(self) -> bool:
+        """Whether a rank has survived ``release``. A remote one has ended itself by then."""
+        return self._run.scheduler.is_local and any(is_alive(process) for process in self._processes)

@@ -13,7 +13,6 @@ from itertools import pairwise
 from elastic_train.events import Record
 from elastic_train.orchestrator.control_events import RunRestored, control_event
 from elastic_train.orchestrator.run_context import RunContext
-from elastic_train.replica.incarnation import schedule_of
 from elastic_train.run_state.commit_hashes import CommitHashes, LoggedCommit
 
 _MAX_COMMITS = 1 << 13
@@ -83,7 +82,7 @@ class SplitCheck:
     def _log_if_lost(self, outer_step: int) -> None:
         """Say so if a sync of DiLoCo was made again. With averaged gradients that loses no tokens."""
         run, is_dead = self._run, self._run.registry_client.membership.is_dead
-        schedule = schedule_of(run.config, run.run_attempt.checkpoint)
+        schedule = run.changes.committed.schedule
         if not run.config.diloco.traits.uses_registry or outer_step <= schedule.diloco_from:
             return
         for lost, again in pairwise(self._hashes.versions(outer_step)):

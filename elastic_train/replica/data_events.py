@@ -30,7 +30,7 @@ class DataEvents:
         """Log what is held out, the epochs to come, and the notes on the records. Call it before the first sample."""
         context, sources = self._context, self._loader.sources
         config, first = context.config, context.schedule.first
-        to_come = tokens_to_come(config, sources, context.schedule.start(first))
+        to_come = tokens_to_come(sources, context.live.batches_after(context.schedule.start(first)))
         for source, name, progress, tokens in zip(sources, self._names, self._loader.progress(), to_come, strict=True):
             if source.holdout:
                 holdout = holdout_of(source, config.training.seq_len).note(config, source)
@@ -48,7 +48,7 @@ class DataEvents:
         context = self._context
         if context.rank:
             return
-        to_come = tokens_to_come(context.config, self._loader.sources, context.schedule.start(outer_step))
+        to_come = tokens_to_come(self._loader.sources, context.live.batches_after(context.schedule.start(outer_step)))
         sources = [
             {
                 "name": name,

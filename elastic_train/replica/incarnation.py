@@ -8,7 +8,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from elastic_train.config import RunConfig
+from elastic_train.config.live import ConfigHistory
 from elastic_train.data.run_data import RunData
+from elastic_train.diloco.revision import LiveConfig, Revision
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.process_setup import rank_log_path
 from elastic_train.replica.checkpoint.storage import ROLES_BY_PLACE, Checkpoint, StepFolder
@@ -84,10 +86,22 @@ class Incarnation:
     """How often this run was restored from a checkpoint."""
     quorums_before: int = 0
     """The highest quorum number logged before the last restore."""
+    revision: Revision | None = None
+    """The one that the run attempt has begun with; None: that of the config. A joiner gets its donor's."""
+    added_in: int = 0
+    """The number of the change that gives this slot its data. In earlier revisions that may be a predecessor's."""
+    history: ConfigHistory = field(default_factory=ConfigHistory)
+    """Of the runs that this one has resumed."""
+    is_successor: bool = False
+    """Whether the slot's previous incarnation still trains on other hosts while this one starts."""
     environment: tuple[tuple[str, str], ...] = ()
     """Variables that its processes are started with."""
     resources: HostResources = field(default_factory=HostResources)
     """The only field that the controller leaves open. Each host's ReplicaActor sets it for its ranks."""
+
+    def make_live_config(self) -> LiveConfig:
+        """Return the config and schedule that a rank begins with."""
+        return LiveConfig(self.config, schedule_of(self.config, self.resume), self.revision)
 
     @property
     def roles_by_place(self) -> bool:

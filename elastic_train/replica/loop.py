@@ -28,6 +28,7 @@ import torch
 
 from elastic_train import runtime, titan_fixes
 from elastic_train.config.derived import tokens_of_step
+from elastic_train.config.mixture import training_sources
 from elastic_train.data.loader import Batch
 from elastic_train.diloco.engine import NoPeerState, OuterSync, Sync, SyncFailed, SyncKind
 from elastic_train.diloco.interval import Trained
@@ -124,6 +125,8 @@ class TrainingLoop:
         self._checkpointer = Checkpointer(context, state, is_orphan=lambda: self.is_orphan)
 
         incarnation = context.incarnation
+        self._logged_revision = context.live.revision
+        self._follow_first_revision()
         restored = None if incarnation.joining else self._load_first_state()
         if incarnation.joining and not context.config.diloco.traits.heals_in_quorum:
             # A heal in the quorum is torchft's, and brings all parameters.
@@ -183,6 +186,13 @@ class TrainingLoop:
     def engine(self, engine: OuterSync) -> None:
         self._engine = engine
 
+    def prepare_to_join(self) -> None:
+        """Do what takes a joiner long, and needs no place among the replicas. A successor does so before ``run``."""
+        self.context.heartbeat.record_progress(Phase.BUILD)
+        self._trainer.warm_up()
+        self._engine_builder.await_prefetch(self.context, lambda: self._drain_request.is_requested)
+        self.context.heartbeat.record_progress(Phase.IDLE)
+
     def run(self, late: bool = False) -> TrainEnd:
         """Train from the quorum's current step until the run ends or this replica is drained.
 
@@ -195,9 +205,10 @@ class TrainingLoop:
             ReplicaBroken: another rank of this replica is gone.
         """
         context = self.context
+        if context.incarnation.joining and not context.incarnation.is_successor:
+            self.prepare_to_join()
         context.heartbeat.record_progress(Phase.BUILD)
         if context.incarnation.joining:
-            self._trainer.warm_up()
             self._build_engine(restored=None)
         gave_up = self._train_intervals(joins=context.incarnation.joining or late)
         self.has_stopped = True
@@ -236,6 +247,13 @@ class TrainingLoop:
         if self._engine is not None:
             self._engine.close()
         self._group.abort()
+
+    def _follow_first_revision(self) -> None:
+        live, dataloader = self.context.live, self.state.dataloader
+        live.listeners.append(lambda: dataloader.set_weights(training_sources(live.config)))
+        dataloader.set_weights(training_sources(live.config))
+        if (slots := tuple(live.data_slots(live.schedule.first_step))) and slots != dataloader.owners.slots:
+            dataloader.deal(slots)
 
     def _load_first_state(self) -> OuterContent | None:
         """Load the checkpoint or the initial weights that the run starts from. Return a checkpoint's outer state."""
@@ -326,7 +344,16 @@ class TrainingLoop:
         self.apply_sync(sync)
         # Stay for one more sync if work was carried over, so that it is not lost, or if no inner step is left.
         stays = sync.carried > 0 or not sync.may_leave or self.step == self.context.schedule.steps
-        return stays or not self.context.replica_group.broadcast_bool(self._drain_request.is_requested)
+        if stays or self._has_handed_over(sync):
+            return stays
+        return not self.context.replica_group.broadcast_bool(self._drain_request.is_requested)
+
+    def _has_handed_over(self, sync: Sync) -> bool:
+        """Return whether this replica was removed, and one that stays has all that it has trained."""
+        incarnation, revision = self.context.incarnation, self.context.live.revision
+        is_removed = revision.number >= incarnation.added_in and incarnation.slot not in revision.replicas
+        has_heir = not set(revision.replicas).isdisjoint(sync.participants)
+        return is_removed and has_heir and not self.engine.has_unsynced_steps
 
     def _run_inner_steps(self, after_step: Callable[[], None]) -> None:
         """Train until a sync is due, or raise ``DrainNow``."""
@@ -424,11 +451,15 @@ class TrainingLoop:
         self.engine, self.state.is_loaded = predecessor.successor, True
         self.state.counters.step = context.schedule.start(sync.outer_step)
         move_lr_to(self.state.lr_schedulers, self.step)
+        if (revision := context.live.revision) != self._logged_revision:
+            # Joiners log it too, as the events of the replicas that made it may be lost.
+            self._logged_revision, topic = revision, f"revision {revision.number} at {revision.outer_step}"
+            context.sync_events.emit("run_changed", **context.live.event_fields(), once=[topic, revision.outer_step])
         match sync.kind:
             case SyncKind.COMMITTED:
                 assert sync.progress is not None
                 self.state.dataloader.commit(self.state.dataloader.committed.plus(sync.progress))
-                self.state.dataloader.retire(sync.retired)
+                self.state.hand_over_shards(sync.outer_step, sync.participants, sync.overlapping)
                 if sync.is_logged:
                     self._log_commit(sync)
             case SyncKind.FAILED:

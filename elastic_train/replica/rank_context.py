@@ -1,4 +1,4 @@
-"""What the parts of a rank share, and what stays the same for a whole incarnation. It holds nothing that trains."""
+"""What the parts of a rank share, and what lasts for a whole incarnation. It holds nothing that trains."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import torch
 
 from elastic_train.config import RunConfig
 from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.diloco.revision import LiveConfig
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.replica.fault_injection import FaultPlan
 from elastic_train.replica.health.heartbeat import Heartbeat
@@ -22,7 +23,7 @@ class RankContext:
 
     incarnation: Incarnation
     device: torch.device
-    schedule: OuterSchedule
+    live: LiveConfig
     replica_group: ReplicaGroup
     heartbeat: Heartbeat
     sync_events: SyncEvents
@@ -30,7 +31,13 @@ class RankContext:
 
     @property
     def config(self) -> RunConfig:
-        return self.incarnation.config
+        """That of the present revision."""
+        return self.live.config
+
+    @property
+    def schedule(self) -> OuterSchedule:
+        """That of the present revision."""
+        return self.live.schedule
 
     @property
     def rank(self) -> int:

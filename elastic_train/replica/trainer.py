@@ -19,6 +19,7 @@ import torch
 from torchtitan.components.dataloader import DataloaderExhaustedError
 from torchtitan.distributed.utils import set_pg_timeouts
 
+from elastic_train.config.length import STEPS
 from elastic_train.config.model.schema import is_wrapped, model_title
 from elastic_train.data.loader import Batch
 from elastic_train.data.sample_log import SampleLog
@@ -34,7 +35,7 @@ from elastic_train.replica.evaluation.evaluator import Evaluator
 from elastic_train.replica.fault_injection import FaultPlan
 from elastic_train.replica.health.exception_causes import is_non_finite_loss
 from elastic_train.replica.health.heartbeat import Heartbeat, Phase
-from elastic_train.replica.incarnation import Incarnation, schedule_of
+from elastic_train.replica.incarnation import Incarnation
 from elastic_train.replica.loop import StepResult, TrainingLoop
 from elastic_train.replica.own_code import archive
 from elastic_train.replica.rank_context import RankContext
@@ -101,7 +102,7 @@ class ElasticTrainer(PaddingTrainer):
         self.context = RankContext(
             incarnation=incarnation,
             device=self.device,
-            schedule=schedule_of(incarnation.config, incarnation.resume),
+            live=incarnation.make_live_config(),
             replica_group=replica_group,
             heartbeat=heartbeat,
             sync_events=SyncEvents(events, replica_group),
@@ -113,8 +114,11 @@ class ElasticTrainer(PaddingTrainer):
             lr_schedulers=self.lr_schedulers,
             dataloader=self.dataloader,
             counters=self._counters,
+            live=self.context.live,
             is_loaded=not incarnation.joining,
         )
+        self.context.live.listeners.append(self._follow_learning_rate)
+        self._follow_learning_rate()
         self.metrics_processor.note = lambda text: events.emit("note", text=text)
         self.metrics_processor.gather_texts = replica_group.gather_texts
         if replica_group.rank == logging_rank(self.parallel_dims, self.config.parallelism.pipeline_parallel_schedule):
@@ -259,6 +263,11 @@ class ElasticTrainer(PaddingTrainer):
         with torch.random.fork_rng(devices=[] if on_cpu else [self.device]):
             torch.manual_seed(combine(place))
             yield
+
+    def _follow_learning_rate(self) -> None:
+        live = self.context.live
+        has_changed = live.revision.settings.keys() & {"optimizer.lr", STEPS}
+        self.lr_schedulers.follow(live.config if has_changed else None, live.first_config.optimizer.lr)
 
     def _write_metrics(self, record: dict[str, Any], metrics: LineFile) -> None:
         """Append a logged step to metrics.jsonl. ``train_step`` logs before its tokens are counted."""

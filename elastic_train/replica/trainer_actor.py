@@ -101,6 +101,8 @@ class TrainerActor(Actor):
         """Build model, data and the replica's process groups. ``port`` is that of the store on rank 0's host."""
         with self._report_errors():
             self._build(port)
+            if self._incarnation.is_successor:
+                self._loop().prepare_to_join()
 
     @endpoint
     def train(self, late: bool) -> TrainEnd:

@@ -6,7 +6,7 @@ Checkpoints store this state, and joiners load it from a donor. Anchor and outer
 from __future__ import annotations
 
 import base64
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 from typing import TYPE_CHECKING, Any
@@ -16,6 +16,7 @@ from torch import nn
 
 from elastic_train.data.loader import ElasticDataLoader
 from elastic_train.data.position import PositionTable
+from elastic_train.diloco.revision import LiveConfig, Revision
 from elastic_train.replica.titan.lr_schedule import lr_step, set_lr_step
 from elastic_train.tensors.shards import StateMismatch, load_optimizer, local, raw_bytes
 
@@ -41,6 +42,7 @@ class TrainingState:
     lr_schedulers: LRSchedulersContainer
     dataloader: ElasticDataLoader
     counters: StepCounters
+    live: LiveConfig
     is_loaded: bool = True
     """Whether the parameters are those of the run. A joiner's are not, until it has healed."""
 
@@ -48,7 +50,7 @@ class TrainingState:
         """Return the state other than tensors, as JSON values.
 
         ``step`` nominal step, ``lr`` steps of its schedule, ``tokens`` seen by this rank, ``rng`` state (base64),
-        ``positions`` committed data positions of all shards.
+        ``revision`` of the run, ``positions`` and ``owners`` of all shards at the last commit.
         """
         return {
             "step": self.counters.step,
@@ -56,6 +58,8 @@ class TrainingState:
             "tokens": self.counters.ntokens_seen,
             "rng": base64.b64encode(raw_bytes(torch.get_rng_state())).decode(),
             "positions": self.dataloader.committed.to_list(),
+            "owners": self.dataloader.owners.to_json(),
+            "revision": self.live.revision.to_fields(),
         }
 
     def load_counters(self, source: Mapping[str, Any]) -> None:
@@ -64,7 +68,25 @@ class TrainingState:
         set_lr_step(self.lr_schedulers, source["lr"])
         self.counters.ntokens_seen = source["tokens"]
         torch.set_rng_state(torch.frombuffer(bytearray(base64.b64decode(source["rng"])), dtype=torch.uint8))
-        self.load_positions(PositionTable.from_list(source["positions"]))
+        self.load_commit(source)
+        self.dataloader.restore(self.dataloader.committed)
+
+    def load_commit(self, source: Mapping[str, Any]) -> None:
+        """Load what all replicas have alike of ``export_counters``. This rank reads on from where it is."""
+        self.live.load(Revision.from_fields(source["revision"]))
+        self.dataloader.commit(PositionTable.from_list(source["positions"]))
+        self.dataloader.assign(self.dataloader.owners.from_json(source["owners"]))
+
+    def hand_over_shards(self, outer_step: int, participants: Collection[int], overlapping: Collection[int]) -> None:
+        """Move shards towards the replicas of the present revision, once the positions of that commit are applied."""
+        live, owners = self.live, self.dataloader.owners
+        slots, leaving = live.data_slots(live.schedule.start(outer_step)), live.revision.leaving
+        if outer_step <= live.schedule.diloco_from:
+            # With averaged gradients no replica keeps samples that it has read before a commit.
+            self.dataloader.assign(owners.handed_over(slots, leaving=(), settled=slots))
+        else:
+            settled = set(participants).difference(overlapping)
+            self.dataloader.assign(owners.handed_over(slots, leaving=leaving, settled=settled, reading=overlapping))
 
     def load_positions(self, positions: PositionTable) -> None:
         """Count the data up to ``positions`` as committed, and continue reading there."""

@@ -29,9 +29,9 @@ class Run(Protocol):
     config: RunConfig
     controller: Process
 
-    def drain(self, slot: int) -> None: ...
-
     def interrupt(self) -> None: ...
+
+    def request(self, op: str, **fields: object) -> None: ...
 
 
 class Target(Protocol):
@@ -118,7 +118,13 @@ class FaultInjector:
         ]
         match fault.kind:
             case Kind.DRAIN:
-                run.drain(fault.slot)
+                run.request("drain", replica=fault.slot)
+            case Kind.SCALE:
+                run.request("scale", replicas=fault.value)
+            case Kind.CHECKPOINT:
+                run.request("checkpoint")
+            case Kind.SET_INTERVAL | Kind.SET_STEPS | Kind.SET_GRACE | Kind.SET_CHECKPOINTS:
+                run.request("set", values=_flags_of(fault), weights={})
             case Kind.INTERRUPT:
                 run.interrupt()
             case Kind.KILL_CONTROLLER:
@@ -206,6 +212,16 @@ class FaultInjector:
                 NETWORK.cut(peer, host, fault.seconds)
             if fault.kind is Kind.LOSE_ANSWERS:
                 NETWORK.lose(peer, host, fault.seconds)
+
+
+def _flags_of(request: Fault) -> dict[str, str]:
+    value = str(request.value)
+    return {
+        Kind.SET_INTERVAL: {"diloco.sync_every": value},
+        Kind.SET_STEPS: {"training.steps": value},
+        Kind.SET_GRACE: {"diloco.grace_s": str(request.value / 10) if request.value else "off"},
+        Kind.SET_CHECKPOINTS: {"checkpoint.enable": "true", "checkpoint.interval": value},
+    }[request.kind]
 
 
 def _raise() -> None:

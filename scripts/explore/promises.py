@@ -11,6 +11,7 @@ from typing import NamedTuple
 import numpy as np
 
 from elastic_train.diloco.engine import Sync, SyncKind
+from elastic_train.diloco.revision import LiveConfig, Revision
 from scripts.explore.kernel import KERNEL
 from scripts.explore.ranks import Rank
 from scripts.explore.schedule import Settings
@@ -65,6 +66,8 @@ class Replica:
     ranks: dict[int, Rank] = field(default_factory=dict)
     states: dict[int, State] = field(default_factory=dict)
     """By rank."""
+    revision: tuple[State, Revision] | None = None
+    """That rank 0 has with its state."""
     voting: set[int] = field(default_factory=set)
     """The ranks that have come to a vote since they got their state."""
     struck_until: float = -1.0
@@ -161,6 +164,8 @@ class Promises:
         self.controller_runs_at = 0.0
         """When the last pause of the controller ends."""
         self._has_lost_updates = False
+        self.last_outer_steps: dict[int, int] = {}
+        """By the steps of a run, the outer step with which the last schedule of that length ends."""
         self._lost_states: dict[tuple[object, int], State] = {}
         """The latest state with which a replica has ended, by run attempt."""
         self._in_transit: list[_InTransit] = []
@@ -186,6 +191,8 @@ class Promises:
         is_commit = sync is not None and sync.committed
         if sync is not None and sync.kind in (SyncKind.POSTPONED, SyncKind.DEALT) and before is not None:
             return before
+        live = rank.loop.context.live
+        self.last_outer_steps[live.schedule.steps] = live.schedule.outer_steps
         if sync is not None and sync.progress is not None:
             replica.commit = sync
             if replica.is_given_up:
@@ -194,7 +201,7 @@ class Promises:
         # With averaged gradients a heal may end at the replica's own state, which no other has checked.
         if sync is not None and sync.kind is SyncKind.HEALED and not self._settings.gradient_steps:
             replica.is_damaged &= any(other.in_next_pass for other in replica.ranks.values())
-        self._has_lost_updates |= engine.outer_step > 0 if sync is None else self._loses_updates(sync)
+        self._has_lost_updates |= engine.outer_step > 0 if sync is None else self._loses_updates(sync, live)
         frozen = frozen_of(rank.loop.state.model_parts)
         if frozen is not None and not np.array_equal(frozen, FROZEN):
             raise Broken("one_model", f"{replica} has other frozen weights than the run began with")
@@ -214,14 +221,26 @@ class Promises:
             replica.was_behind, replica.caught_up_at = False, KERNEL.now
         self._note_if_behind(replica)
         if is_new:
-            self._check_samples(state)
+            self._check_samples(state, is_last=state.outer_step == live.schedule.outer_steps)
             self._check_updates(state)
             self._check_gradients(state)
-        if is_commit and state.outer_step > self._settings.gradient_steps and not abs(rows[0, 0]) < 1:
+        if is_commit and not self._settings.averages_gradients(state.outer_step) and not abs(rows[0, 0]) < 1:
             self._check_damage(replica, state)
         if replica.is_in_the_run:
             self._check_one_model(replica, state)
+        if replica.is_in_the_run and rank.number == 0:
+            replica.revision = state, live.revision
+            self._check_one_revision(replica)
         return state
+
+    def on_handed_over(self, rank: Rank) -> None:
+        """Check that the shared model has all that a removed replica has trained."""
+        assert rank.loop is not None
+        own = np.stack([parameter.data.numpy() for parameter in rank.loop.state.model_parts[0].layers.parameters()])
+        is_missing = (own != 0) & (rows_of(rank.loop.engine) == 0)
+        # Four bits may round an update to 0.
+        if is_missing[:, HALF:].any() and self._settings.compression != "int4":
+            raise Broken("each_sample_once", f"replica {rank} was removed, and leaves with steps that the run lacks")
 
     def on_state_lost(self, replica: Replica, state: State, how: str) -> None:
         """Check that a replica which no fault has struck does not take the run's newest state along."""
@@ -302,11 +321,11 @@ class Promises:
                 for state in replica.states.values()
             )
 
-    def _loses_updates(self, sync: Sync) -> bool:
+    def _loses_updates(self, sync: Sync, live: LiveConfig) -> bool:
         """Return whether a replica's local updates are replaced, or miss a fragment's last sync."""
-        settings = self._settings
-        is_last = sync.committed and sync.outer_step > settings.outer_steps - settings.fragments
-        return sync.kind is SyncKind.HEALED or (is_last and len(sync.participants) < settings.replicas)
+        is_last = sync.committed and sync.outer_step > live.schedule.outer_steps - self._settings.fragments
+        is_absent = not {*live.revision.replicas, *live.revision.leaving} <= {*sync.participants}
+        return sync.kind is SyncKind.HEALED or (is_last and is_absent)
 
     def _seems_to_have(self, other: Replica, state: State, loser: Replica) -> bool:
         """Return whether the run may rely on another replica for a state."""
@@ -326,7 +345,7 @@ class Promises:
         # A joiner that follows averaged gradients may complete a step before any participant does.
         parent = parent or next(self._possible_parents(shard, outer_step, counted), None)
         averaged = {} if parent is None else dict(parent.averaged)
-        if parent is not None and outer_step <= self._settings.gradient_steps:
+        if parent is not None and self._settings.averages_gradients(outer_step):
             batch = [
                 Sample(shard, number)
                 for shard, (start, stop) in enumerate(zip(parent.counted, counted, strict=True))
@@ -358,7 +377,17 @@ class Promises:
             if held is not None and not (state.descends_from(held) or held.descends_from(state)):
                 raise Broken("one_model", f"{replica} has {state}, and {other} lives with {held}")
 
-    def _check_samples(self, state: State) -> None:
+    def _check_one_revision(self, replica: Replica) -> None:
+        assert replica.revision is not None
+        state, revision = replica.revision
+        for other in self.replicas.values():
+            is_peer = other.held and other.is_in_the_run and other.run_attempt == replica.run_attempt
+            if is_peer and other.revision and other.revision[0] is state and other.revision[1] != revision:
+                raise Broken(
+                    "one_model", f"{replica} has {state} with {revision}, and {other} with {other.revision[1]}"
+                )
+
+    def _check_samples(self, state: State, *, is_last: bool) -> None:
         """Check that the model has each sample that its positions count, once, and no other."""
         counted = {Sample(shard, number) for shard, count in enumerate(state.counted) for number in range(count)}
         by_row = [Counter([*state.averaged, *self._batches.trained_in(row)]) for row in state.rows]
@@ -368,7 +397,7 @@ class Promises:
             if uncounted := learned.keys() - counted:
                 raise Broken("each_sample_once", f"{state} has learned {sorted(uncounted)}, which it will read again")
         # A fragment gets a sample at its own next sync, unless the replica has lost its local updates by then.
-        is_complete = state.outer_step == self._settings.outer_steps and not self._has_lost_updates
+        is_complete = is_last and not self._has_lost_updates
         learned_by = set.intersection if is_complete else set.union
         # Four bits may round an update to 0. Error feedback then sends it with a later one.
         if self._settings.compression == "int4":
@@ -388,7 +417,7 @@ class Promises:
     def _check_gradients(self, state: State) -> None:
         """Compare the first half of each row with what SGD with momentum makes of the samples, in closed form."""
         settings, expected = self._settings, np.zeros(HALF)
-        steps = min(state.outer_step, settings.gradient_steps)
+        steps = state.outer_step if settings.averages_gradients(state.outer_step) else settings.gradient_steps
         for sample, (outer_step, batch) in state.averaged.items():
             if sample not in self._batches.gradient_weights:
                 raise Broken("each_sample_once", f"{state} counts {sample}, which no replica has trained")
@@ -398,7 +427,7 @@ class Promises:
             raise Broken("as_without_faults", f"{state} is not what plain SGD makes of its samples")
         readers = settings.replicas * settings.ranks
         by_reader = {sum(state.counted[reader::readers]) for reader in range(readers)}
-        if state.outer_step <= settings.gradient_steps and not self.may_shrink and by_reader != {steps}:
+        if settings.averages_gradients(state.outer_step) and not self.may_shrink and by_reader != {steps}:
             raise Broken("as_without_faults", f"{state} has other samples than a run without faults: {state.counted}")
 
     def _check_damage(self, replica: Replica, state: State) -> None:

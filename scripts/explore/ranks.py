@@ -14,7 +14,7 @@ from elastic_train.replica.drain_request import DrainRequest
 from elastic_train.replica.engines.factory import make_engine_builder
 from elastic_train.replica.fault_injection import FaultPlan
 from elastic_train.replica.health.heartbeat import Heartbeat
-from elastic_train.replica.incarnation import Incarnation, TrainEnd, schedule_of
+from elastic_train.replica.incarnation import Incarnation, TrainEnd
 from elastic_train.replica.loop import TrainingLoop
 from elastic_train.replica.rank_context import RankContext
 from elastic_train.replica.sync_events import SyncEvents
@@ -44,6 +44,8 @@ class Observer(Protocol):
     def on_state_dropped(self, rank: Rank) -> None: ...
 
     def on_doubt_aborted(self, rank: Rank, outer_step: int) -> None: ...
+
+    def on_handed_over(self, rank: Rank) -> None: ...
 
     def build_s(self) -> float: ...
 
@@ -93,7 +95,7 @@ class Rank(TrainerActor):
         context = RankContext(
             incarnation=incarnation,
             device=_HOST,
-            schedule=schedule_of(config, incarnation.resume),
+            live=incarnation.make_live_config(),
             replica_group=replica_group,
             heartbeat=heartbeat,
             sync_events=SyncEvents(events, replica_group),
@@ -147,6 +149,11 @@ class _Loop(TrainingLoop):
         self._rank.observer.on_sync(self._rank, sync)
         self._rank.loaded_step = -1
         super().apply_sync(sync)
+
+    def _has_handed_over(self, sync: Sync) -> bool:
+        if has_handed_over := super()._has_handed_over(sync):
+            self._rank.observer.on_handed_over(self._rank)
+        return has_handed_over
 
     def _drop_state(self) -> None:
         self._rank.observer.on_state_dropped(self._rank)

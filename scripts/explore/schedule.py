@@ -67,6 +67,14 @@ class Kind(StrEnum):
     NAN = "nan"
     GARBAGE = "garbage"
     BITFLIP = "bitflip"
+    SCALE = "scale"
+    """To ``value`` replicas. Like the kinds after it, it is a user's request and no fault."""
+    SET_INTERVAL = "set_interval"
+    SET_STEPS = "set_steps"
+    SET_GRACE = "set_grace"
+    """To ``value`` tenths of a second; 0: off."""
+    SET_CHECKPOINTS = "set_checkpoints"
+    CHECKPOINT = "checkpoint"
 
     def __repr__(self) -> str:
         return f"Kind.{self.name}"
@@ -78,6 +86,7 @@ CONTROLLER = -1
 ON_LINKS = (Kind.CUT, Kind.MUTE, Kind.DEAFEN, Kind.LOSE_ANSWERS)
 ON_HOSTS = (*ON_LINKS, Kind.PAUSE_HOST, Kind.LOSE_HOST)
 BAD_UPDATES = (Kind.NAN, Kind.GARBAGE, Kind.BITFLIP)
+REQUESTS = (Kind.SCALE, Kind.SET_INTERVAL, Kind.SET_STEPS, Kind.SET_GRACE, Kind.SET_CHECKPOINTS, Kind.CHECKPOINT)
 _LASTING = (
     *ON_LINKS, Kind.PAUSE, Kind.SLOW, Kind.PAUSE_HOST, Kind.PAUSE_LIGHTHOUSE, Kind.PAUSE_CONTROLLER, Kind.STALL_DISK,
     Kind.FILL_DISK,
@@ -86,7 +95,7 @@ SYNC_POINTS = ("step", "quorum", "reduce", "vote", "voted", "answered", "commit"
 """The product's fault points, and the moments at which a vote is on its way, and at which its answer has come."""
 HEAL_POINTS = ("heal_started", "confirm", "heal_finished")
 """Two events, and the moment at which a state has arrived."""
-POINTS = (*SYNC_POINTS, *HEAL_POINTS, "fenced")
+POINTS = (*SYNC_POINTS, *HEAL_POINTS, "fenced", "run_changed")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -97,6 +106,8 @@ class Fault:
     seconds: float = 0.0
     """How long it lasts."""
     peers: tuple[int, ...] = ()
+    value: int = 0
+    """What a request asks for."""
     outer_step: int | None = None
     """It is due once a replica has this outer step; None: once the fault before it has struck."""
     delay_s: float = 0.0
@@ -114,6 +125,8 @@ class Fault:
 @dataclass(frozen=True, kw_only=True)
 class Settings:
     replicas: int = 2
+    room: int = 0
+    """For so many more replicas."""
     ranks: int = 1
     hosts: int = 1
     """Of each replica; 0: all run on the controller's."""
@@ -149,6 +162,10 @@ class Settings:
         syncs = (self.steps - self.gradient_steps) * self.fragments // self.sync_every
         return self.gradient_steps + (syncs + self.fragments - 1 if syncs else 0)
 
+    def averages_gradients(self, outer_step: int) -> bool:
+        """Return whether that commit does, also in a run that was made longer."""
+        return outer_step <= self.gradient_steps or self.gradient_steps == self.steps
+
     def config(self) -> RunConfig:
         config = _base_config(self.has_default_timeouts, averages_gradients=self.gradient_steps > 0)
         training, readers = config.training, self.replicas * self.ranks
@@ -157,18 +174,19 @@ class Settings:
             orchestrator=replace(
                 config.orchestrator,
                 replicas=self.replicas,
+                max_replicas=self.replicas + self.room,
                 procs_per_replica=self.ranks,
                 hosts_per_replica=max(1, self.hosts),
             ),
             model=replace(config.model, n_frozen_parameters=1 if self.has_frozen else None),
             lighthouse=replace(config.lighthouse, host=CONTROLLER_HOST),
-            scheduler=replace(config.scheduler, kind="ssh" if self.hosts else "local"),
+            scheduler=replace(config.scheduler, kind="ssh" if self.hosts else "local", cool_down_s=0.5),
             training=replace(
                 training,
                 steps=self.steps,
                 seq_len=1,
                 local_batch_size=1,
-                dataloader=replace(training.dataloader, virtual_shards=2 * readers),
+                dataloader=replace(training.dataloader, virtual_shards=2 * readers + self.room * self.ranks),
             ),
             diloco=replace(
                 config.diloco,
@@ -229,6 +247,14 @@ def draw(seed: int) -> Schedule:
     # By the seed itself, which leaves the other draws of every seed as they are.
     settings = replace(_draw_settings(chance), has_frozen=seed % 5 == 1)
     faults = _FaultDrawer(chance, settings).draw()
+    if seed % 3 == 2:
+        # Longer, so that the run has time to carry the requests out.
+        more = 4 * (1 if settings.gradient_steps == settings.steps else settings.sync_every // settings.fragments)
+        is_all = settings.gradient_steps == settings.steps
+        settings = replace(
+            settings, room=2, steps=settings.steps + more, gradient_steps=settings.gradient_steps + more * is_all
+        )
+        faults = [*faults[: chance.choice((0, 2, len(faults)))], *_FaultDrawer(chance, settings).draw_requests()]
     return Schedule(seed, settings, tuple(faults))
 
 
@@ -281,7 +307,7 @@ class _FaultDrawer:
         self._chance = chance
         self._settings = settings
         self._slots = range(settings.replicas)
-        kinds = [kind for kind in Kind if settings.hosts or kind not in ON_HOSTS]
+        kinds = [kind for kind in Kind if kind not in REQUESTS and (settings.hosts or kind not in ON_HOSTS)]
         # With few kinds at a time, one is not always cut short by another.
         self._kinds = [Kind.KILL, *chance.sample(kinds, chance.randint(1, 4))]
         self._scale = 2.0 if settings.has_default_timeouts else 1.0
@@ -313,6 +339,33 @@ class _FaultDrawer:
         return [
             replace(fault, kind=Kind.NAN) if any(fault is more for more in garbage[1:]) else fault for fault in faults
         ]
+
+    def draw_requests(self) -> Iterator[Fault]:
+        """Draw requests, and often a fault while one is carried out."""
+        chance, settings = self._chance, self._settings
+        kinds = [kind for kind in self._kinds if kind is not Kind.GARBAGE]
+        replicas = range(settings.replicas + settings.room)
+        for _ in range(chance.choice((1, 2, 2, 3, 4))):
+            kind = chance.choice((*REQUESTS, *[Kind.SCALE] * 6, Kind.DRAIN))
+            values = {
+                Kind.SCALE: 1 + chance.choice(replicas),
+                Kind.SET_INTERVAL: settings.fragments * (settings.overlap_steps + chance.randint(1, 3)),
+                Kind.SET_STEPS: settings.steps + chance.randint(-3, 3),
+                Kind.SET_GRACE: chance.choice((0, 3, 10)),
+                Kind.SET_CHECKPOINTS: chance.randint(1, 3),
+            }
+            yield Fault(
+                kind=kind,
+                slot=chance.choice(self._slots),
+                value=values.get(kind, 0),
+                outer_step=min(chance.randrange(settings.outer_steps) for _ in range(2)),
+                delay_s=round(chance.random() * 2 * settings.step_s, 3),
+            )
+            for _ in range(chance.choice((0, 1, 1, 2))):
+                point, watched = chance.choice((*SYNC_POINTS, *HEAL_POINTS, "run_changed", "")), chance.choice(replicas)
+                slot = watched if chance.random() < 0.5 else chance.choice(replicas)
+                more = chance.choice((*kinds, Kind.SLOW, Kind.KILL_LIGHTHOUSE))
+                yield self._fault(more, slot, point=point, watched=watched if point else 0)
 
     def _fault(self, kind: Kind, slot: int, **given: Any) -> Fault:
         chance = self._chance

@@ -82,7 +82,7 @@ def _transfer_settings(config: Any) -> TransferSettings:
     return replace(TransferSettings.of(config), piece_bytes=_PIECE_BYTES)
 
 
-_NO_ACCELERATORS = SimpleNamespace(share=lambda *_: {}, allocator=lambda environ: {})
+_NO_ACCELERATORS = SimpleNamespace(ids=(), share=lambda *_: {}, allocator=lambda environ: {})
 _COMMAND = SimpleNamespace(with_env=_nothing)
 
 EVERYWHERE: dict[str, object] = {

@@ -18,9 +18,12 @@ from typing import Any, NamedTuple
 import torch
 
 from elastic_train.clock import SystemClock
-from elastic_train.config import EnvironmentProblem, RunConfig
+from elastic_train.config import EnvironmentProblem, Loaded, RunConfig
+from elastic_train.config.length import STEPS
+from elastic_train.config.live import REPLICAS, with_settings
 from elastic_train.diloco.engine import Sync
 from elastic_train.events import EventLog, Record
+from elastic_train.orchestrator.inherited_changes import with_history
 from elastic_train.orchestrator.manager import OrchestrationManager
 from elastic_train.orchestrator.orphan_wait import await_orphans
 from elastic_train.orchestrator.resume import newest_checkpoint
@@ -29,6 +32,7 @@ from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals
 from elastic_train.orchestrator.run_folder import RunFolder
 from elastic_train.orchestrator.scheduler.local import LocalScheduler
+from elastic_train.orchestrator.slot import ReplicaSlot
 from elastic_train.replica.checkpoint.manifest_file import CorruptCheckpoint, read_manifest
 from elastic_train.replica.checkpoint.storage import Checkpoint, step_folders
 from elastic_train.storage.line_file import encode_line
@@ -36,7 +40,17 @@ from scripts.explore.faults import FaultInjector
 from scripts.explore.kernel import DEFECTS, KERNEL, Process
 from scripts.explore.promises import Broken, Promises, Replica
 from scripts.explore.ranks import Rank
-from scripts.explore.schedule import BAD_UPDATES, CONTROLLER, CONTROLLER_HOST, ON_LINKS, Fault, Kind, Schedule, Settings
+from scripts.explore.schedule import (
+    BAD_UPDATES,
+    CONTROLLER,
+    CONTROLLER_HOST,
+    ON_LINKS,
+    REQUESTS,
+    Fault,
+    Kind,
+    Schedule,
+    Settings,
+)
 from scripts.explore.seams import stand_ins
 from scripts.explore.stand_ins.actors import ActorProcess
 from scripts.explore.stand_ins.disk import DISK, DiskPath
@@ -50,6 +64,8 @@ _LONGEST_REQUEST_S = 11.0
 """A registration, or a probe of a silent peer between two requests to the registry."""
 _COMMAND_S = 1.0
 """From the end of a run until the next command looks at its folder."""
+_COMMITS_FOR_A_CHANGE = 4
+"""One is under way, one ends the standing quorum, and the last of a run takes no change."""
 _MEMORY = Path("/dev/shm")
 _UNTOLD = (
     *("t", "seq", "event", "rank", "pids", "created", "traceback", "sources"),
@@ -60,6 +76,8 @@ _UNTOLD = (
 class _Steps(NamedTuple):
     step: int
     outer_step: int
+    last_step: int
+    """Of its run."""
 
 
 class Violation(NamedTuple):
@@ -96,7 +114,8 @@ class Run:
     """One ``elastic-train run``."""
 
     def __init__(self, settings: Settings, config: RunConfig, folder: DiskPath, checkpoint: Checkpoint | None) -> None:
-        self.config = config
+        loaded, self._history = with_history(Loaded(config, ()), checkpoint and Path(checkpoint.path), ())
+        self.config = loaded.config
         self.folder = RunFolder(folder)
         self.controller = ActorProcess("controller", CONTROLLER_HOST)
         self.events: list[Record] = []
@@ -119,13 +138,17 @@ class Run:
         log.subscribe(on_event)
         self.controller.loop.create_task(self._control(log))
 
+    @property
+    def slots(self) -> list[ReplicaSlot]:
+        return self._manager._slots
+
     def write_log(self) -> None:
         """Leave the events in the folder. Those that waited for the disk are lost with a killed controller."""
         written = self.events if self.result is not None else self.events[: self._written]
         Path(self.folder.events).write_bytes(b"".join(map(encode_line, written)))
 
-    def drain(self, slot: int) -> None:
-        self.controller.loop.create_task(self._manager._answer({"op": "drain", "replica": slot}))
+    def request(self, op: str, **fields: object) -> None:
+        self.controller.loop.create_task(self._manager._answer({"op": op, **fields}))
 
     def interrupt(self) -> None:
         """Press Ctrl-C, but only once: a second time gives the last commit up."""
@@ -140,14 +163,16 @@ class Run:
 
     async def _control(self, log: EventLog) -> None:
         settings, metrics = self._settings, list[Any]()
+        replicas = self._history.latest(REPLICAS, self.config.orchestrator.replicas)
         self.context = RunContext(
             config=self.config,
+            history=self._history,
             folder=_Folder(self.folder.path),
             log=log,
             metrics=metrics,
             clock=SystemClock(),
             scheduler=RemoteScheduler(settings.hosts) if settings.hosts else LocalScheduler(CONTROLLER_HOST),
-            run_attempt=RunAttempt(barrier=StartBarrier(settings.replicas), checkpoint=self.checkpoint),
+            run_attempt=RunAttempt(barrier=StartBarrier(replicas), checkpoint=self.checkpoint),
             on_metrics=[],
         )
         self._manager = OrchestrationManager(self.context, "explore")
@@ -242,6 +267,7 @@ class World(logging.Handler):
             run.start(self._on_event)
             run.ended.wait()
             self.log(f"the run has ended: {run.result}")
+            self._check_requests(run)
             if run.result is not None and run.result.status == "succeeded":
                 break
             if self._has_stored_damage(run):
@@ -255,11 +281,13 @@ class World(logging.Handler):
             run.write_log()
             sleep(_COMMAND_S)
             await_orphans(self._config, run.folder.path, self.log, SystemClock(), sleep)
-            if self._stored().step == self._settings.steps:
+            if (stored := self._stored()).step == stored.last_step:
                 break
             with suppress(EnvironmentProblem):
                 paths = step_folders(run.folder.path / self._config.checkpoint.folder)
-                checkpoint = newest_checkpoint(self._config, run.folder.path, paths).checkpoint
+                checkpoint = newest_checkpoint(
+                    with_settings(self._config, {STEPS: stored.last_step}), run.folder.path, paths
+                ).checkpoint
         self._check_last_checkpoint(run)
         # The orphans of an earlier run must end too.
         while any(
@@ -267,6 +295,24 @@ class World(logging.Handler):
         ):
             sleep(_COMMAND_S)
         KERNEL.is_over = True
+
+    def _check_requests(self, run: Run) -> None:
+        """Check that a controller that was not killed has ended each request once, and has said the truth."""
+        asked = [event["number"] for event in run.events if event["event"] == "control" and "number" in event]
+        ends = [event for event in run.events if event["event"] == "request_ended"]
+        if run.result is not None and sorted(event["number"] for event in ends) != asked:
+            self._violate("requests", f"the requests {asked} have the ends {[event['number'] for event in ends]}")
+        saved = {event["path"] for event in run.events if event["event"] == "checkpoint_saved"}
+        if any(event["ok"] and event["request"] == "checkpoint" and event["path"] not in saved for event in ends):
+            self._violate("requests", "a checkpoint was confirmed, and not written")
+        first = {
+            event["number"]: event["t"] for event in run.events if event["event"] == "control" and "number" in event
+        }
+        for event in ends:
+            commits = (e for e in run.events if e["event"] == "sync_committed" and e["t"] > first[event["number"]])
+            is_unserved = not event["ok"] and event["request"] == "set" and self._is_harmless()
+            if is_unserved and len({commit["inner_step"] for commit in commits}) > _COMMITS_FOR_A_CHANGE:
+                self._violate("requests", f"request {event['number']} was never carried out")
 
     def _check_failed_run(self, run: Run) -> None:
         """Check its cause, and that neither a replica nor a restore could have taken it on."""
@@ -293,6 +339,8 @@ class World(logging.Handler):
     def _check_no_survivor(self, restores: int, what_happened: str) -> None:
         """Check that each replica of a run attempt has failed, was drained, or lacked the newest state."""
         drained = {fault.slot for fault in self._injector.struck if fault.kind in (Kind.DRAIN, Kind.PREEMPT)}
+        drained |= {slot.slot for slot in self.run.slots if slot.is_removed}
+        drained |= {event["replica"] for event in self.run.events if event["event"] == "replica_removed"}
         for rank in self._ranks_of_run():
             replica, incarnation, loop = self.promises.replica_of(rank), rank.incarnation, rank.loop
             if incarnation.restores != restores or loop is None or not (rank.has_begun and loop.has_state):
@@ -329,7 +377,8 @@ class World(logging.Handler):
         has_succeeded = run.result is not None and run.result.status == "succeeded"
         says_so = any("without the last updates" in event["text"] for event in run.events if event["event"] == "note")
         missed_syncs = 0 if has_succeeded and not says_so else settings.fragments - 1
-        if self._stored() < (settings.steps, settings.outer_steps - missed_syncs):
+        step, outer_step, last_step = self._stored()
+        if (step, outer_step) < (last_step, self.promises.last_outer_steps[last_step] - missed_syncs):
             self._violate("no_commit_is_lost", "the run has ended, and its last state is in no checkpoint")
 
     def _stored(self) -> _Steps:
@@ -338,7 +387,9 @@ class World(logging.Handler):
         for path in step_folders(Path(self.run.folder.path) / self._config.checkpoint.folder):
             with suppress(CorruptCheckpoint):
                 infos.append(read_manifest(path).info)
-        return max((_Steps(info.step, info.outer_step) for info in infos), default=_Steps(0, 0))
+        steps = self._settings.steps
+        stored = (_Steps(info.step, info.outer_step, info.history.latest(STEPS, steps)) for info in infos)
+        return max(stored, default=_Steps(0, 0, steps))
 
     # -- the ranks
 
@@ -379,6 +430,10 @@ class World(logging.Handler):
     def on_doubt_aborted(self, rank: Rank, outer_step: int) -> None:
         with self._checking():
             self.promises.on_doubt_aborted(rank, outer_step)
+
+    def on_handed_over(self, rank: Rank) -> None:
+        with self._checking():
+            self.promises.on_handed_over(rank)
 
     def _on_sent(self, rank: Rank) -> None:
         if rank in self._unsent_votes:
@@ -445,7 +500,7 @@ class World(logging.Handler):
         steps = [event["inner_step"] for event in self.run.events if event["event"] in names]
         kinds = (Kind.STALL_DISK, Kind.PAUSE_CONTROLLER)
         held_up_s = sum(fault.seconds for fault in self._injector.struck if fault.kind in kinds)
-        return self._settings.steps not in steps and held_up_s < self._config.recovery.stop_timeout_s
+        return self._stored().last_step not in steps and held_up_s < self._config.recovery.stop_timeout_s
 
     def _is_a_replica_paused(self) -> bool:
         """Return whether one is, or was until so lately that the controller cannot have heard from it."""
@@ -460,7 +515,7 @@ class World(logging.Handler):
     def _may_differ_by_damage(self, outer_step: int) -> bool:
         """Return whether a replica may have logged a hash of weights that its memory has just damaged."""
         is_damaged = any(fault.kind in BAD_UPDATES for fault in self._injector.struck)
-        return is_damaged and outer_step <= self._settings.gradient_steps
+        return is_damaged and self._settings.averages_gradients(outer_step)
 
     def _expect_to_leave(self, rank: Rank, within_s: float) -> None:
         """Check that a drain or a lost controller ends every wait, at the latest when its present round is over."""
@@ -518,7 +573,7 @@ class World(logging.Handler):
         """Return whether the faults so far, but for so many kills, were only waits, shorter than any timeout."""
         faults, config = self._injector.struck, self._config
         limit_s = min(config.diloco.timeout_s, config.recovery.silence_timeout_s) - 1.0
-        waits = (Kind.PAUSE, Kind.SLOW, Kind.STALL_DISK, Kind.FILL_DISK)
+        waits = (Kind.PAUSE, Kind.SLOW, Kind.STALL_DISK, Kind.FILL_DISK, *REQUESTS)
         others = [fault.kind for fault in faults if fault.kind not in waits]
         return others == [Kind.KILL] * kills and sum(fault.seconds for fault in faults) < limit_s
 

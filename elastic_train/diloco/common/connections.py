@@ -5,7 +5,8 @@ Both ways of averaging use them. A run that changes from gradients to DiLoCo kee
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+import json
+from collections.abc import Callable, Collection, Sequence
 
 from elastic_train import runtime
 from elastic_train.config import DilocoConfig
@@ -17,13 +18,15 @@ from elastic_train.diloco.common.peer_collectives import PeerGroup
 from elastic_train.diloco.common.peer_endpoint import PeerEndpoint
 from elastic_train.diloco.common.peers import Peers
 from elastic_train.diloco.common.quorum import QuorumNumbering, QuorumRequest, name_replicas
+from elastic_train.diloco.common.reports import MemberReport
 from elastic_train.diloco.common.settings import EngineSettings
 from elastic_train.diloco.engine import LoopHooks, SyncFailed, SyncListener
 from elastic_train.diloco.frozen import FrozenParameters
 from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
+from elastic_train.diloco.revision import LiveConfig
 from elastic_train.event_types import LINK_WAIT
 from elastic_train.exchange.reconfigurable_group import Group
-from elastic_train.lighthouse.members import JoinStage, LinkReport, WaitReport
+from elastic_train.lighthouse.members import JoinStage, LinkReport, Member, RunChange, WaitReport, parse
 from elastic_train.peer_ckpt.client import PeerClient
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 
@@ -39,7 +42,7 @@ class Connections:
         self,
         settings: EngineSettings,
         *,
-        config: DilocoConfig,
+        live: LiveConfig,
         replica_group: ReplicaGroup,
         group: Group,
         request: QuorumRequest,
@@ -59,7 +62,8 @@ class Connections:
             frozen: which the rank's server offers to peers that hold others.
         """
         self.settings = settings
-        self.config = config
+        self.live = live
+        config = self.config
         self.replica_group = replica_group
         self.group = group
         self.request = request
@@ -96,8 +100,13 @@ class Connections:
             request,
             self.peer_group,
             waits_elsewhere=lambda: self.committer.is_waiting or self._link_probe.is_in_first_round,
-            report=lambda waited_s, quorum: registry.report_wait(WaitReport(member, rank, waited_s, quorum)),
+            report=lambda *wait: registry.report_wait(WaitReport(member, rank, *wait)),
         )
+        live.listeners.append(lambda: self.grace.set_window(self.config.grace_s))
+
+    @property
+    def config(self) -> DilocoConfig:
+        return self.live.config.diloco
 
     # -- the membership ------------------------------------------------------------------------------------------------
 
@@ -197,10 +206,17 @@ class Connections:
         self.held.return_to(None)
         self.endpoint.set_state(None, 0)
 
-    def extend_retired(self, retired: tuple[int, ...], common_count: int) -> tuple[int, ...]:
-        """Return ``retired`` and the further slots among the first ``common_count``, which every member knows."""
-        is_root, new = self.replica_group.rank == 0, range(len(retired), common_count)
-        return (*retired, *(self.replica_group.broadcast_int(self.peers.retired[i] if is_root else 0) for i in new))
+    def take_changes(self, known: int, outer_step: int, participants: Sequence[MemberReport]) -> None:
+        """Make the first ``known`` changes of the run part of a commit. Rank 0 of each member must have them."""
+        live, numbers = self.live, range(self.live.revision.number + 1, known + 1)
+        # After the last inner step there is nothing left to change.
+        if not numbers or live.schedule.start(outer_step) == live.schedule.steps:
+            return
+        own = [self.peers.membership.run_changes[n].to_json() for n in numbers] if self.replica_group.rank == 0 else []
+        changes = [
+            parse(RunChange, change) for change in json.loads(self.replica_group.gather_texts(json.dumps(own))[0])
+        ]
+        live.take(changes, outer_step, min(Member(report.slot, report.incarnation) for report in participants))
 
     def _register(self) -> None:
         self.endpoint.register_within(self.config.quorum_timeout_s, self._hooks.on_wait)

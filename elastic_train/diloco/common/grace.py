@@ -22,13 +22,13 @@ class GraceTimer:
         peer_group: PeerGroup,
         *,
         waits_elsewhere: Callable[[], bool],
-        report: Callable[[float | None, int | None], tuple[int, ...]],
+        report: Callable[[float | None, int | None, float], tuple[int, ...]],
     ) -> None:
         """
         Args:
             grace_s: None: it does nothing.
             waits_elsewhere: whether the rank waits for the votes, or for the peers that it probes.
-            report: sends ``WaitReport.waited_s`` and ``WaitReport.quorum``, and returns the slots that are late.
+            report: sends the last three fields of a ``WaitReport``, and returns the slots that are late.
         """
         self.expects_peers_at = math.inf
         """The monotonic time from which a wait counts. The engine sets it while the trainer's thread is in a sync."""
@@ -37,9 +37,9 @@ class GraceTimer:
         self._waits_elsewhere = waits_elsewhere
         self._report = report
         self._given_up: tuple[Quorum | None, list[int]] = None, []
+        self._grace_s: float | None = None
         self._closed = runtime.Event()
-        if grace_s is not None:
-            runtime.Thread(target=self._run, args=(grace_s,), name="grace window", daemon=True).start()
+        self.set_window(grace_s)
 
     @property
     def late(self) -> list[int]:
@@ -47,17 +47,26 @@ class GraceTimer:
         quorum, slots = self._given_up
         return slots if quorum is self._request.quorum else []
 
+    def set_window(self, grace_s: float | None) -> None:
+        """Go on with another ``diloco.grace_s``."""
+        if grace_s == self._grace_s:
+            return
+        self.close()
+        self._grace_s, self._closed = grace_s, runtime.Event()
+        if grace_s is not None:
+            runtime.Thread(target=self._run, args=(grace_s, self._closed), name="grace window", daemon=True).start()
+
     def close(self) -> None:
         self._closed.set()
 
-    def _run(self, grace_s: float) -> None:
+    def _run(self, grace_s: float, closed: runtime.Event) -> None:
         request, period_s = self._request, grace_s / _REPORTS_PER_WINDOW
-        while not self._closed.wait(min(period_s, left_s) if (left_s := grace_s - self._waited_s()) > 0 else period_s):
+        while not closed.wait(min(period_s, left_s) if (left_s := grace_s - self._waited_s()) > 0 else period_s):
             # A thread that hangs anywhere else waits for no peer, so its replica falls silent.
             if not (request.awaits_peers or self._peer_group.is_busy or self._waits_elsewhere()):
                 continue
             quorum, completed_at, waited_s = request.quorum, self._peer_group.completed_at, self._waited_s()
-            late = self._report(waited_s if waited_s >= 0 else None, None if quorum is None else quorum.key)
+            late = self._report(waited_s if waited_s >= 0 else None, None if quorum is None else quorum.key, grace_s)
             if quorum is None or quorum is not request.quorum or completed_at != self._peer_group.completed_at:
                 continue
             if slots := [member.slot for member in quorum.members if member.slot in late]:

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 from elastic_train import runtime
 from elastic_train.diloco.common.quorum import name_replicas
 from elastic_train.diloco.common.settings import TransferSettings
-from elastic_train.lighthouse.members import DonorOffer, DonorRequest, Member, ReplicaProgress
+from elastic_train.lighthouse.members import DonorOffer, DonorRequest, Member, Membership, ReplicaProgress
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.peer_ckpt.client import Destination, Donor, Fetched, PeerClient, TransferFailed
 
@@ -88,10 +88,10 @@ class Peers:
         return "" if entry is None else urlsplit(entry.addresses[0]).hostname or ""
 
     def reaches(self, slot: int, timeout_s: float) -> bool:
-        """Return whether the same rank of that slot answers, or the slot is retired."""
+        """Return whether the same rank of that slot answers, or the slot is vacant for good."""
         membership = self._registry.membership
         if (entry := membership.peers.get(slot)) is None:
-            return slot in membership.retired
+            return slot in membership.vacant
         return self._client.status(entry.addresses[self._rank], timeout_s=timeout_s) is not None
 
     def fetch_progress(self) -> Mapping[int, ReplicaProgress]:
@@ -126,9 +126,9 @@ class Peers:
         return self._request_donors(at_least, None, among, avoid, 1 if avoid else self._transfers.donors)
 
     @property
-    def retired(self) -> tuple[int, ...]:
-        """The permanently retired slots received so far, in the registry's order."""
-        return self._registry.membership.retired
+    def membership(self) -> Membership:
+        """What the registry has pushed so far."""
+        return self._registry.membership
 
     def fetch_suspects(self) -> Mapping[int, int]:
         """Return, by slot, the newest incarnation that its data may have killed."""

@@ -65,8 +65,14 @@ class MemberReport(IntRecord):
     """Mean of the interval; NaN if there is none."""
     grad_norm: float = math.nan
     """Mean of the interval; NaN if there is none."""
-    retired: int
-    """Length of its list of retired slots. All replicas receive that list in the same order."""
+    known_changes: int
+    """How many changes of the run it has received (``diloco/revision.py``)."""
+    overlaps: bool = False
+    """Whether it trains on during this sync, and so reads samples that the commit will not have."""
+    data_slot: int = 0
+    """With averaged gradients: the slot whose micro-batches it trains if the batch shrinks. Mostly its own."""
+    passes: int = 1
+    """With averaged gradients: the micro-batches of each slot."""
     norm: float = 0.0
     """Euclidean norm of its pseudo-gradient, over all ranks; with averaged gradients, of its weights and moments."""
     largest: float = 0.0

@@ -11,7 +11,7 @@ from elastic_train.diloco.common.attempt import AttemptResult
 from elastic_train.diloco.common.recent_syncs import LossSpike, RecentSyncs
 from elastic_train.diloco.common.reports import OUTLIER_RATIO, excess, is_excused
 from elastic_train.diloco.engine import LoopHooks, SyncListener
-from elastic_train.diloco.schedule import OuterSchedule
+from elastic_train.diloco.revision import LiveConfig
 from elastic_train.storage.store_path import StoreRefused
 
 logger = logging.getLogger(__name__)
@@ -20,9 +20,9 @@ logger = logging.getLogger(__name__)
 class SyncAlerts:
     """Compares each commit of one rank with the recent syncs."""
 
-    def __init__(self, rank: int, schedule: OuterSchedule, hooks: LoopHooks, sync_events: SyncListener) -> None:
+    def __init__(self, rank: int, live: LiveConfig, hooks: LoopHooks, sync_events: SyncListener) -> None:
         self._rank = rank
-        self._schedule = schedule
+        self._live = live
         self._hooks = hooks
         self._sync_events = sync_events
 
@@ -30,9 +30,9 @@ class SyncAlerts:
         """Add a commit to the recent syncs. Report what went wrong on all participants."""
         participants, own_excess = attempt.participants, attempt.excess
         logger.info("outer step %d: this replica's update is %.2f times the usual size", outer_step, own_excess.ratio)
-        has_history = recent.knows((outer_step - 1) % self._schedule.fragments)
+        has_history = recent.knows((outer_step - 1) % self._live.schedule.fragments)
         spike = recent.add(outer_step, participants)
-        step = self._schedule.start(outer_step)
+        step = self._live.schedule.start(outer_step)
         if spike is not None:
             self.report_spike(outer_step, spike)
             return
@@ -53,7 +53,9 @@ class SyncAlerts:
         """Log a spike with its last good checkpoint. Each of the losses covers ``interval`` outer steps."""
         # The state after the last usual interval is not proven, but the best if no earlier one is left.
         good_outer_steps = (spike.good_outer_step, spike.good_outer_step + interval)
-        self._report(good_outer_steps, partial(self._log_spike, outer_step, self._schedule.start(outer_step), spike))
+        self._report(
+            good_outer_steps, partial(self._log_spike, outer_step, self._live.schedule.start(outer_step), spike)
+        )
 
     def _log_spike(self, outer_step: int, step: int, spike: LossSpike, checkpoint: str | None) -> None:
         # First, since the disk may be slow.

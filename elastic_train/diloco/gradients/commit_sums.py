@@ -16,7 +16,6 @@ from elastic_train.diloco.common.sync_alerts import SyncAlerts
 from elastic_train.diloco.engine import LoopHooks, Sync
 from elastic_train.diloco.gradients.standing_quorum import StandingQuorum
 from elastic_train.diloco.gradients.step import AveragedStep
-from elastic_train.diloco.schedule import OuterSchedule
 
 
 @dataclass
@@ -36,18 +35,16 @@ class _MeanLoss:
 class CommitSums:
     """The commits of one rank that are not logged yet. All ranks of a replica call each method together."""
 
-    def __init__(
-        self, connections: Connections, hooks: LoopHooks, schedule: OuterSchedule, losses: Sequence[float]
-    ) -> None:
+    def __init__(self, connections: Connections, hooks: LoopHooks, losses: Sequence[float]) -> None:
         """``losses`` are the means of the last ``diloco.sync_every`` steps each, as ``self.losses`` returns them."""
         self._connections = connections
-        self._schedule = schedule
-        self._alerts = SyncAlerts(connections.replica_group.rank, schedule, hooks, connections.sync_events)
-        self.restart(schedule.first, losses)
+        self._alerts = SyncAlerts(connections.replica_group.rank, connections.live, hooks, connections.sync_events)
+        self.restart(losses)
 
-    def restart(self, outer_step: int, losses: Sequence[float]) -> None:
+    def restart(self, losses: Sequence[float]) -> None:
         """Forget the commits of a state that was replaced."""
-        self._recent = RecentSyncs.resumed(1, self._schedule.start(outer_step) // self._schedule.sync_every, losses)
+        self._intervals = len(losses)
+        self._recent = RecentSyncs.resumed(1, self._intervals, losses)
         self._unlogged: Sync | None = None
         self._grad_norm = torch.zeros(())
         self._loss, self._interval_loss = _MeanLoss(), _MeanLoss()
@@ -72,7 +69,7 @@ class CommitSums:
         self._grad_norm = grad_norm
         self._loss.add(step)
         self._interval_loss.add(step)
-        if self._schedule.passes(step.outer_step, self._schedule.sync_every):
+        if self._connections.live.schedule.ends_interval(step.outer_step):
             self._watch_loss(step.outer_step, quorum)
 
     def take(self) -> Sync | None:
@@ -86,10 +83,11 @@ class CommitSums:
 
     def _watch_loss(self, outer_step: int, quorum: StandingQuorum) -> None:
         loss, self._interval_loss = self._interval_loss.value, _MeanLoss()
+        self._intervals += 1
         if loss is None:
             return
-        interval = self._schedule.sync_every
-        number = self._schedule.start(outer_step) // interval
+        schedule, number = self._connections.live.schedule, self._intervals
+        interval = schedule.sync_every_at(schedule.start(outer_step - 1))
         spike = self._recent.add(number, [replace(quorum.opening.participants[0], loss=loss, labels=1)])
         if spike is not None:
             good_outer_step = outer_step - (number - spike.good_outer_step) * interval

@@ -72,9 +72,7 @@ class GradientEngine(OuterSync):
         self,
         connections: Connections,
         *,
-        schedule: OuterSchedule,
         state: ModelState,
-        shape: BatchShape,
         hooks: StepHooks,
         layout_digest: int,
         losses: Sequence[float] = (),
@@ -91,16 +89,15 @@ class GradientEngine(OuterSync):
         self._replica_group = connections.replica_group
         self._sync_events = connections.sync_events
         self._slot = connections.settings.slot
-        self._schedule = schedule
+        schedule, shape = self._schedule, hooks.batch_shape()
         self._state = state
-        self._shape = shape
         self._hooks = hooks
         self._layout_digest = combine(self._replica_group.gather_int(layout_digest))
         self._build_diloco = build_diloco
         self._successor: OuterSync = self
-        self._opener = QuorumOpener(connections, hooks, shape, schedule.diloco_from)
+        self._opener = QuorumOpener(connections, hooks, shape)
         self._runner = StepRunner(connections, state, hooks, shape)
-        self._commit_sums = CommitSums(connections, hooks, schedule, losses)
+        self._commit_sums = CommitSums(connections, hooks, losses)
         self._heals = HealsInPlace(connections.sync_events, schedule.sync_every)
         self._donor = PieceDonor(state, self._make_header, connections.settings.transfers.idle_s, hooks.on_fault_point)
         connections.endpoint.server.make_snapshot = self._donor.make_snapshot
@@ -111,7 +108,6 @@ class GradientEngine(OuterSync):
         self._early_s = 0.0
         """How long before its peers it may reach the next sync. That wait makes none of them late."""
         self._peers_due_at = 0.0
-        self._retired: tuple[int, ...] = ()
         self._quorum: StandingQuorum | None = None
         self._is_due = False
         """The first step trains before its quorum, so that no collective waits for a replica that compiles."""
@@ -165,8 +161,8 @@ class GradientEngine(OuterSync):
         return healed
 
     def run_step(self, train_step: Callable[[], None]) -> None:
-        quorum = self._quorum
-        self._runner.train(self._shape.of_slots([self._slot]) if quorum is None else quorum.shares[self._slot], quorum)
+        quorum, own = self._quorum, {self._slot} & {self._hooks.data_slot()}
+        self._runner.train(self._shape.of_slots(own) if quorum is None else quorum.shares[self._slot], quorum)
 
     def step_ended(self, trained: Trained) -> None:
         self._is_due = True
@@ -231,6 +227,14 @@ class GradientEngine(OuterSync):
 
     def close(self) -> None:
         self._connections.close()
+
+    @property
+    def _schedule(self) -> OuterSchedule:
+        return self._connections.live.schedule
+
+    @property
+    def _shape(self) -> BatchShape:
+        return self._hooks.batch_shape()
 
     # -- a quorum ----------------------------------------------------------------------------------------------------
 
@@ -297,7 +301,9 @@ class GradientEngine(OuterSync):
             incarnation=settings.incarnation,
             config_digest=settings.config_digest,
             layout_digest=self._layout_digest,
-            retired=len(self._connections.peers.retired),
+            known_changes=self._connections.peers.membership.known_changes,
+            data_slot=self._hooks.data_slot(),
+            passes=self._shape.passes,
             quorum=self._connections.held.key,
             has_committed=self._has_committed,
         )
@@ -318,10 +324,8 @@ class GradientEngine(OuterSync):
             return True
         if self._replica_group.rank != 0:
             return False
-        own = next(report for report in quorum.opening.reports if report.slot == self._slot)
-        # A shrinking batch waits until all know of a retired slot. A constant one only deals anew.
-        known = own.retired if connections.config.constant_batch else _common_retired(quorum)
-        return len(connections.peers.retired) > known or self._opener.is_awaited_outside(quorum)
+        common = min(report.known_changes for report in quorum.opening.reports)
+        return connections.peers.membership.known_changes > common or self._opener.is_awaited_outside(quorum)
 
     # -- a step --------------------------------------------------------------------------------------------------------
 
@@ -329,12 +333,14 @@ class GradientEngine(OuterSync):
         began, schedule, outer_step = runtime.monotonic(), self._schedule, self._outer_step + 1
         # If one replica saves or evaluates after this step, its peers would wait for it in the next all-reduce, which
         # fails after diloco.timeout_s. So the standing quorum ends here, and they wait for the next quorum instead.
-        pauses = self._hooks.interrupts_at(outer_step) or outer_step == schedule.diloco_from
+        # Changes end it too, since they may bring a checkpoint, or other micro-batches.
+        takes_changes = quorum.known_changes > self._connections.live.revision.number
+        pauses = self._hooks.interrupts_at(outer_step) or outer_step == schedule.diloco_from or takes_changes
         # A drained replica may write the run's checkpoint, so its state must be compared with its peers' before it
         # leaves. All must hash their states in the same step. So it announces its drain in one step (``has_leaver``),
         # and the next compares and ends the quorum. In a quorum's first step, the reports have just compared them.
         releases = quorum.has_leaver or (not quorum.commits and self._hooks.is_draining())
-        is_checked = pauses or releases or schedule.passes(outer_step, schedule.sync_every)
+        is_checked = pauses or releases or schedule.ends_interval(outer_step)
         # A lone replica has no peer to compare with. Its report for a quorum shows damage to the frozen parameters.
         is_damaged = is_checked and len(quorum.shares) == 1 and not self.has_sound_frozen()
         outcome = self._runner.finish(
@@ -350,7 +356,6 @@ class GradientEngine(OuterSync):
             outer_step=outer_step,
             participants=tuple(quorum.shares),
             progress=step.progress,
-            retired=self._retire(quorum),
             tokens=len(share) * self._shape.pass_tokens,
             all_tokens=sum(map(len, quorum.shares.values())) * self._shape.pass_tokens,
             wait_s=self._wait_s,
@@ -359,6 +364,7 @@ class GradientEngine(OuterSync):
             may_leave=step.ends_quorum,
         )
         self._commit_sums.add(sync, step, self._optimize(step), quorum)
+        self._connections.take_changes(step.known_changes, outer_step, step.participants)
         self._outer_step, self._wait_s, self._is_due = outer_step, 0.0, False
         self._has_committed, self._early_s = True, math.inf if pauses else 0.0
         self._heals.on_commit(outer_step)
@@ -381,12 +387,6 @@ class GradientEngine(OuterSync):
         self._runner.discard()
         self._hooks.log_step(step.loss, step.max_loss, grad_norm)
         return grad_norm
-
-    def _retire(self, quorum: StandingQuorum) -> tuple[int, ...]:
-        """Return the slots whose data has other readers from this commit on. A constant batch leaves each its own."""
-        if not (self._connections.config.constant_batch or quorum.commits):
-            self._retired = self._connections.extend_retired(self._retired, _common_retired(quorum))
-        return self._retired
 
     def _count_commit(self, quorum: StandingQuorum, step: AveragedStep) -> None:
         if not quorum.commits or step.ends_quorum:
@@ -456,7 +456,7 @@ class GradientEngine(OuterSync):
         self._donor.withdraw()
         self._has_committed, self._opener.retries.failures = False, 0
         self._runner.discard()
-        self._commit_sums.restart(self._outer_step, ())
+        self._commit_sums.restart(())
 
     def _load_from_peers(self, kept: _KeptState | None) -> Sync | None:
         """Return None if no peer is ahead of the ``kept`` state any more. Raises SyncFailed."""
@@ -497,8 +497,8 @@ class GradientEngine(OuterSync):
         if kept is None:
             return self._opener.open_as_joiner(heal.outer_step, self._make_report)
         # It is a participant again in the first quorum that has no later state.
-        retired = self._replica_group.broadcast_int(len(self._connections.peers.retired))
-        return self._opener.open(self._outer_step, lambda: replace(kept.report, retired=retired), frozenset())
+        known = self._replica_group.broadcast_int(self._connections.peers.membership.known_changes)
+        return self._opener.open(self._outer_step, lambda: replace(kept.report, known_changes=known), frozenset())
 
     def _return_to(self, kept: _KeptState) -> None:
         """It makes no collective call, as an error may have brought only this rank here."""
@@ -511,7 +511,7 @@ class GradientEngine(OuterSync):
         self._state.load(WHOLE, kept.tensors)
         self._connections.held.return_to(CommitId(kept.report.outer_step, kept.report.quorum))
         self._hooks.load_counters(kept.header["extra"])
-        self._retired, self._opener.members = (), []
+        self._opener.members = []
         self._adopt(kept.report.outer_step, kept.header)
         # A replica that leaves now stays a donor.
         self._offer_state()
@@ -543,7 +543,6 @@ class GradientEngine(OuterSync):
             self._opener.retries.count_as_joiner(outcome.cause)
             return
         self._runner.install(outcome.step)
-        self._retire(quorum)
         heal.apply(outcome.step)
         self._count_commit(quorum, outcome.step)
 
@@ -558,11 +557,9 @@ class GradientEngine(OuterSync):
 
     def _adopt(self, outer_step: int, header: Mapping[str, Any]) -> Sync:
         self._outer_step, self._is_due, self._join_is_due, self._tells_registry = outer_step, True, True, True
-        self._retired = max(self._retired, tuple(header["retired"]), key=len)
-        self._hooks.retire(self._retired)
         self._opener.members = self._opener.members or [Member(*member) for member in header["members"]]
         self._opener.add_trained(header["trained"])
-        self._commit_sums.restart(outer_step, header["losses"])
+        self._commit_sums.restart(header["losses"])
         self._connections.peer_group.take_bytes()
         self._hooks.rewind(outer_step)
         return Sync(kind=SyncKind.HEALED, outer_step=outer_step)
@@ -571,7 +568,6 @@ class GradientEngine(OuterSync):
         return {
             "members": self._opener.members,
             "trained": list(self._opener.trained.items()),
-            "retired": self._retired,
             "losses": self._commit_sums.losses(),
             "extra": self._hooks.counters(),
             **self._state.frozen.header,
@@ -580,7 +576,8 @@ class GradientEngine(OuterSync):
     # -- the change to DiLoCo ------------------------------------------------------------------------------------------
 
     def _changes_to_diloco(self, outer_step: int) -> bool:
-        return self._build_diloco is not None and outer_step >= self._schedule.diloco_from
+        schedule = self._schedule
+        return self._build_diloco is not None and schedule.outer_steps > schedule.diloco_from <= outer_step
 
     def _build_successor(self, *, blank: bool) -> ElasticEngine:
         """Free this engine's memory, and build DiLoCo's on the same connections."""
@@ -590,8 +587,3 @@ class GradientEngine(OuterSync):
         self._connections.endpoint.server.make_snapshot = None
         self._runner.mean.close()
         return self._build_diloco(blank)
-
-
-def _common_retired(quorum: StandingQuorum) -> int:
-    """Return how many retired slots every member knew of."""
-    return min(report.retired for report in quorum.opening.reports)

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple, Protocol
 import torch
 
 from elastic_train.diloco.engine import LoopHooks, Sync
-from elastic_train.diloco.gradients.shares import MicroBatch
+from elastic_train.diloco.gradients.shares import BatchShape, MicroBatch
 
 
 class PassResult(NamedTuple):
@@ -62,11 +62,14 @@ class StepHooks(LoopHooks, Protocol):
     def load_counters(self, counters: Mapping[str, Any]) -> None:
         """Load the result of ``counters``, a peer's or this rank's."""
 
-    def advance_data(self, progress: torch.Tensor) -> None:
-        """Move a joiner's data positions past a step that its peers have committed."""
+    def advance_data(self, outer_step: int, progress: torch.Tensor) -> None:
+        """Move a joiner's data past a step that its peers have committed. It has taken that commit's changes."""
 
-    def retire(self, slots: Collection[int]) -> None:
-        """Reassign the data of retired slots, for good."""
+    def batch_shape(self) -> BatchShape:
+        """Return the micro-batches of the present revision."""
+
+    def data_slot(self) -> int:
+        """Return this replica's slot if that has data, or else one that has."""
 
     def has_room_for(self, size: int) -> bool:
         """Return whether the host can spare ``size`` bytes of memory for each of its ranks."""

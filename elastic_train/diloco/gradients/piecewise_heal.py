@@ -224,7 +224,11 @@ class PiecewiseHeal:
                 fetch.backlog.append(_MissedStep(step, self._state.copy_gradients(fetch.piece)))
         if self._loaded:
             self._state.drop_gradients(Piece(self._loaded, PARTS))
+            settings = self._connections.live.revision.settings
             self._optimize(step, is_first_piece=True)
+            if self._connections.live.revision.settings != settings:
+                # The piece on its way would get its earlier steps with the new learning rate.
+                self.cancel()
         self._state.drop_gradients()
 
     def restart(self, commit: CommitId) -> None:
@@ -251,10 +255,11 @@ class PiecewiseHeal:
         return header
 
     def _optimize(self, step: AveragedStep, *, is_first_piece: bool) -> None:
-        """Step the parameters that have gradients. Buffers and data positions belong to the first piece."""
+        """Step the parameters that have gradients. Buffers, revision and data positions belong to the first piece."""
         self._hooks.optimize(step.outer_step, step.expert_counts if is_first_piece else None)
         if is_first_piece:
-            self._hooks.advance_data(step.progress)
+            self._connections.take_changes(step.known_changes, step.outer_step, step.participants)
+            self._hooks.advance_data(step.outer_step, step.progress)
         self._state.drop_gradients()
 
     def _next_start(self, start: int) -> int:

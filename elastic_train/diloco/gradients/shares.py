@@ -7,9 +7,12 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from typing import NamedTuple
+
+_MOST_PARTS = 2
+"""A replica gets at most about this many parts of a split micro-batch. Smaller ones would use a GPU badly."""
 
 _BITS = 63
 """Of an integer that a collective carries."""
@@ -44,10 +47,27 @@ class BatchShape:
     def of_slots(self, slots: Iterable[int]) -> Share:
         return frozenset(MicroBatch(slot, number) for slot in slots for number in range(self.passes))
 
-    def to_ints(self, share: Share) -> list[int]:
-        """Encode micro-batches as one bit each."""
+    def split(self, passes: int) -> BatchShape:
+        """Return the same batch with ``passes`` micro-batches of each replica."""
+        return replace(self, passes=passes, pass_tokens=self.passes * self.pass_tokens // passes)
+
+    def split_for(self, replicas: int, rows: int) -> BatchShape:
+        """Return the same batch in the micro-batches with which so many replicas train it soonest.
+
+        With more replicas than the batch was made for, some would else have nothing to train, or half as much.
+
+        Args:
+            rows: the sequences of a rank in one micro-batch, which can be divided.
+        """
+        most = min(rows, _MOST_PARTS * replicas // self.replicas) if replicas > self.replicas else 1
+        divisors = (parts for parts in range(1, most + 1) if rows % parts == 0)
+        count = self.replicas * self.passes
+        return self.split(self.passes * min(divisors, key=lambda parts: -(-count * parts // replicas) / parts))
+
+    def to_ints(self, share: Share, slots: int) -> list[int]:
+        """Encode micro-batches of the first ``slots`` slots as one bit each."""
         bits = sum(1 << (slot * self.passes + number) for slot, number in share)
-        return [bits >> start & (1 << _BITS) - 1 for start in range(0, self.replicas * self.passes, _BITS)]
+        return [bits >> start & (1 << _BITS) - 1 for start in range(0, slots * self.passes, _BITS)]
 
     def from_ints(self, values: Sequence[int]) -> Share:
         """Invert ``to_ints``."""
@@ -64,7 +84,8 @@ def deal(
 ) -> dict[int, Share]:
     """Return each participant's share, so that each wanted micro-batch is in exactly one.
 
-    A participant keeps what it holds, and gets the rest of its own. The others go to those that have the fewest.
+    A participant keeps what it holds, and gets the rest of its own up to an equal share. The others go to those that
+    have the fewest.
 
     Args:
         held: the micro-batches whose gradients each participant has. They are summed, so none can be taken out. Of two
@@ -77,9 +98,9 @@ def deal(
         if held.get(slot, frozenset()) <= missing:
             shares[slot].update(held.get(slot, ()))
             missing -= shares[slot]
-    orphaned = []
+    orphaned, most = [], -(-len(wanted) // (len(shares) - (spared is not None)))
     for micro_batch in sorted(missing):
-        if micro_batch.slot in shares:
+        if micro_batch.slot in shares and len(shares[micro_batch.slot]) < most:
             shares[micro_batch.slot].add(micro_batch)
         else:
             orphaned.append(micro_batch)

@@ -59,7 +59,7 @@ class _Suspects(NamedTuple):
 
     total: int
     returning: int
-    """Those that are not retired."""
+    """Those whose slots are not vacant for good."""
 
 
 @dataclass(kw_only=True)
@@ -89,6 +89,11 @@ class StandingQuorum:
     def weights(self) -> list[float]:
         return [float(bool(self.shares.get(member.slot))) for member in self.members]
 
+    @property
+    def known_changes(self) -> int:
+        """How many changes the next commit takes up to; 0 unless it is the first, whose states were compared."""
+        return 0 if self.commits else min(report.known_changes for report in self.opening.reports)
+
     def new_attempt(self) -> AttemptResult:
         return replace(self.opening, commits_since=self.commits)
 
@@ -103,16 +108,11 @@ class StandingQuorum:
 class QuorumOpener:
     """Brings one rank into a quorum. All ranks of a replica call each method together."""
 
-    def __init__(self, connections: Connections, hooks: LoopHooks, shape: BatchShape, last_outer_step: int) -> None:
-        """
-        Args:
-            last_outer_step: replicas that have reached it have finished, or changed to DiLoCo.
-        """
+    def __init__(self, connections: Connections, hooks: LoopHooks, shape: BatchShape) -> None:
         self._connections = connections
         self._replica_group = connections.replica_group
         self._hooks = hooks
         self._shape = shape
-        self._last_outer_step = last_outer_step
         self.members: list[Member] = []
         """The participants of the last commit."""
         self.trained: Mapping[int, int] = {}
@@ -202,15 +202,19 @@ class QuorumOpener:
         """Take the quorum that rank 0 has, and exchange the reports. Return None if that fails on any rank."""
         connections, peer_group = self._connections, self._connections.peer_group
         connections.await_own_group()
-        number, rows, ahead = 0, [], None
+        number, rows, ahead, shape = 0, [], None, self._shape
         try:
             attempt.quorum = connections.request.take()
             number = exchange_reports(attempt, report, peer_group, connections.numbering, classify_states)
-            if attempt.outer_step >= self._last_outer_step:
+            if self._has_changed_to_diloco(attempt.outer_step):
                 peer = max(attempt.reports, key=lambda other: other.outer_step)
                 ahead = StoppedPeer(Member(peer.slot, peer.incarnation), CommitId(peer.outer_step, peer.quorum))
             elif attempt.outer_step > NO_STATE:
-                rows = peer_group.gather_ints([*self._count_suspects(attempt), *self._shape.to_ints(held)])
+                # Only the participants have the revision, from which their micro-batches follow.
+                shape = self._shape.split(max((other.passes for other in attempt.participants), default=1))
+                slots = max(shape.replicas, *(max(other.slot, other.data_slot) + 1 for other in attempt.reports))
+                own = shape.to_ints(frozenset(b for b in held if attempt.is_participant and b.slot < slots), slots)
+                rows = peer_group.gather_ints([*self._count_suspects(attempt), *own])
         except IncompatibleReplica:
             raise
         except Exception as error:
@@ -227,21 +231,24 @@ class QuorumOpener:
         connections.sync_events.on_wait_ended()
         connections.sync_events.on_quorum(number, [other.slot for other in attempt.reports])
         suspects = _Suspects(*self._replica_group.broadcast([max(row[i] for row in rows) for i in (0, 1)]).wait())
-        held_by = {other.slot: self._shape.from_ints(row[2:]) for other, row in zip(attempt.reports, rows, strict=True)}
-        quorum = self._deal(attempt, held_by, suspects)
+        held_by = {other.slot: shape.from_ints(row[2:]) for other, row in zip(attempt.reports, rows, strict=True)}
+        quorum = self._deal(attempt, shape, held_by, suspects)
         has_missed = connections.peers.awaits_quorum_outside(quorum.members)
         self._patience = min(2 * self._patience + 1, connections.config.sync_every) if has_missed else 0
         return quorum
 
     def _count_suspects(self, attempt: AttemptResult) -> _Suspects:
         """Return on a participant's rank 0 how many of the other replicas may have been killed by their data."""
-        absent = set(range(self._shape.replicas)) - {other.slot for other in attempt.participants}
+        slots = {*range(self._shape.replicas), *self._connections.live.revision.replicas}
+        absent = slots - {other.slot for other in attempt.participants}
         takes_over = absent and self._connections.config.constant_batch and attempt.is_participant
         suspects = self._connections.peers.fetch_suspects() if takes_over and self._replica_group.rank == 0 else {}
         slots = {slot for slot, number in suspects.items() if slot in absent and number >= self.trained.get(slot, 0)}
-        return _Suspects(len(slots), len(slots.difference(self._connections.peers.retired)))
+        return _Suspects(len(slots), len(slots.difference(self._connections.peers.membership.vacant)))
 
-    def _deal(self, attempt: AttemptResult, held: Mapping[int, Share], suspects: _Suspects) -> StandingQuorum:
+    def _deal(
+        self, attempt: AttemptResult, shape: BatchShape, held: Mapping[int, Share], suspects: _Suspects
+    ) -> StandingQuorum:
         """Deal the micro-batches, so that data that kills each replica that trains it cannot reach them all.
 
         Survivors take over the micro-batches of a dead replica. If a record in those has killed replica 2, it would
@@ -264,9 +271,15 @@ class QuorumOpener:
             )
         self._was_unsafe = is_unsafe
         takes_over = connections.config.constant_batch and not is_unsafe
-        wanted = self._shape.of_slots(range(self._shape.replicas) if takes_over else slots)
+        wanted = shape.of_slots(range(shape.replicas) if takes_over else (p.data_slot for p in attempt.participants))
         spared = min(slots) if suspects.total and takes_over and len(slots) > 1 else None
         return StandingQuorum(opening=attempt, shares=deal(wanted, slots, held, spared), spared=spared)
+
+    def _has_changed_to_diloco(self, outer_step: int) -> bool:
+        """Return whether a peer with that outer step has. Unlike the run's end, that step is in every revision."""
+        live = self._connections.live
+        last_step = live.config.diloco.gradient_steps
+        return last_step is not None and outer_step >= live.schedule.first + last_step - live.schedule.first_step
 
     def _on_wait(self) -> None:
         self._connections.sync_events.on_wait("the quorum", self._connections.peers.explain_wait)
@@ -285,11 +298,12 @@ class QuorumOpener:
         reached = max(
             (progress.outer_step if progress.at_sync else math.inf for progress in training), default=NO_STATE
         )
+        reached = min(reached, self._connections.live.schedule.outer_steps - 1)
         stopped = [
             StoppedPeer(Member(slot, progress.incarnation), CommitId(progress.outer_step, progress.quorum))
             for slot, progress in others.items()
             if progress.outer_step >= at_least
-            and (progress.outer_step >= self._last_outer_step or (progress.left and progress.outer_step > reached))
+            and (self._has_changed_to_diloco(progress.outer_step) or (progress.left and progress.outer_step > reached))
         ]
         # Another one each time, as it may be out of reach.
         return max(stopped, key=lambda peer: (peer.commit.outer_step, runtime.chance.random()), default=None)

@@ -17,7 +17,7 @@ from elastic_train.diloco.common.attempt import AttemptResult
 from elastic_train.diloco.common.connections import Connections
 from elastic_train.diloco.common.recent_syncs import WINDOW
 from elastic_train.diloco.common.reduce import Reducer
-from elastic_train.diloco.common.reports import OUTLIER_RATIO
+from elastic_train.diloco.common.reports import OUTLIER_RATIO, MemberReport
 from elastic_train.diloco.compress import make_codec
 from elastic_train.diloco.gradients.hooks import PassResult, StepHooks
 from elastic_train.diloco.gradients.mean import GradientMean
@@ -81,6 +81,9 @@ class AveragedStep:
     ends_quorum: bool
     has_leaver: bool
     """Whether a member is drained."""
+    known_changes: int
+    """As ``StandingQuorum.known_changes``."""
+    participants: Sequence[MemberReport]
 
     @property
     def outer_step(self) -> int:
@@ -250,4 +253,6 @@ class StepRunner:
             expert_counts=expert_counts,
             ends_quorum=any(member.wants_quorum for member in members),
             has_leaver=any(member.is_draining for member in members),
+            known_changes=quorum.known_changes,
+            participants=quorum.opening.participants if quorum.known_changes else (),
         )

@@ -41,7 +41,7 @@ class AttemptRunner:
         numbering: QuorumNumbering,
         peer_group: PeerGroup,
         reducer: Reducer,
-        outer: OuterOptimizer,
+        outer: Callable[[], OuterOptimizer],
         fragments: Sequence[FlatFragment],
         weighting: str,
         bucket_bytes: int,
@@ -50,6 +50,7 @@ class AttemptRunner:
     ) -> None:
         """
         Args:
+            outer: returns the outer optimizer of the present revision.
             fragments: in the order in which they sync, one in each outer step.
             on_quorum: receives the quorum's display number and the reports, before any data. It may raise.
         """
@@ -93,7 +94,7 @@ class AttemptRunner:
         attempt.progress = total
         candidate = self._averager.run(
             fragment,
-            self._outer.after(attempt.outer_step // len(self._fragments)) if is_participant else None,
+            self._outer().after(attempt.outer_step // len(self._fragments)) if is_participant else None,
             weights,
             stored=contribution.stored,
             feedback=feedback,

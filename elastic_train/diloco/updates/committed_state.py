@@ -41,8 +41,6 @@ class CommittedState:
         """Slot and incarnation of each participant of the last commit."""
         self.history: dict[int, CommitId] = {}
         """By slot, the last commit in which it took part: up to there the data positions count its samples."""
-        self.retired: tuple[int, ...] = ()
-        """Permanently retired slots that all participants of a commit had on their lists."""
         self.recent = RecentSyncs(len(fragments))
         self._hashes = [0 if fragment.began_blank else fragment.committed.hash() for fragment in fragments]
         self._staged: list[int] = []
@@ -109,7 +107,6 @@ class CommittedState:
         self.state_hash = header["state_hash"]
         self.history = history_in(header)
         self.members = [Member(slot, incarnation) for slot, incarnation in header["members"]]
-        self.retired = tuple(header["retired"])
         self.recent = RecentSyncs(len(self.fragments), header["recent"])
         self.numbering.load(header["quorum_count"])
 
@@ -122,7 +119,6 @@ class CommittedState:
             "state_hash": self.state_hash,
             "history": {str(slot): last for slot, last in self.history.items()},
             "members": self.members,
-            "retired": self.retired,
             "recent": self.recent.to_list(),
             "quorum_count": self.numbering.to_list(),
             **self.frozen.header,

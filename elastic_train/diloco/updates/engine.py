@@ -37,7 +37,6 @@ from elastic_train.diloco.common.sync_alerts import SyncAlerts
 from elastic_train.diloco.compress import make_codec
 from elastic_train.diloco.engine import NoPeerState, OuterSync, Sync, SyncKind, TrainerHooks
 from elastic_train.diloco.interval import Interval, Trained
-from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.diloco.updates.attempt import AttemptRunner, BackgroundAttempt
 from elastic_train.diloco.updates.committed_state import CommittedState
 from elastic_train.diloco.updates.contribution import Contribution, ContributionBuilder, StoredGradient
@@ -50,6 +49,9 @@ from elastic_train.diloco.updates.snapshot_publisher import SnapshotPublisher
 from elastic_train.lighthouse.members import CommitId, CommitOutcome, DonorOffer, JoinStage, Member
 from elastic_train.peer_ckpt.snapshot import Loan
 from elastic_train.tensors.hashes import hash_text
+
+_IDLE_S = 1.0
+"""How long a replica without data waits before it asks again, if no peer has trained."""
 
 
 class _Stage(Enum):
@@ -71,7 +73,6 @@ class ElasticEngine(OuterSync):
         self,
         connections: Connections,
         *,
-        schedule: OuterSchedule,
         fragments: Sequence[FlatFragment],
         hooks: TrainerHooks,
         recent: RecentSyncs | None = None,
@@ -84,7 +85,8 @@ class ElasticEngine(OuterSync):
         config, replica_group, sync_events = connections.config, connections.replica_group, connections.sync_events
         self._connections = connections
         self._hooks = hooks
-        self._interval = interval = Interval(schedule)
+        self._interval = interval = Interval(connections.live.schedule)
+        connections.live.listeners.append(self._on_revision)
         self._timing = IntervalTiming(connections, interval)
         self._committed_state = committed_state = CommittedState(
             fragments, replica_group, numbering=connections.numbering, frozen=connections.frozen
@@ -102,7 +104,7 @@ class ElasticEngine(OuterSync):
         self._healer = Healer(
             connections, committed_state=committed_state, interval=interval, publisher=self._publisher, hooks=hooks
         )
-        self._alerts = SyncAlerts(replica_group.rank, schedule, hooks, sync_events)
+        self._alerts = SyncAlerts(replica_group.rank, connections.live, hooks, sync_events)
         self._feedback = [ErrorFeedback() if config.compression != "none" else None for _ in fragments]
         self._contribution_builder = ContributionBuilder(
             connections, interval=interval, committed_state=committed_state, hooks=hooks
@@ -114,7 +116,7 @@ class ElasticEngine(OuterSync):
             numbering=connections.numbering,
             peer_group=connections.peer_group,
             reducer=Reducer(connections.peer_group, make_codec(config.compression)),
-            outer=OuterOptimizer.of(config),
+            outer=lambda: OuterOptimizer.of(connections.config),
             fragments=fragments,
             weighting=config.weighting,
             bucket_bytes=config.bucket_mb << 20,
@@ -165,6 +167,10 @@ class ElasticEngine(OuterSync):
         is_behind = connections.held.registry.state.furthest_step > self.outer_step
         has_missed = is_behind or (bool(members) and connections.settings.member not in members)
         return has_missed and not any(report.is_member for report in connections.peers.progress.values())
+
+    @property
+    def has_unsynced_steps(self) -> bool:
+        return any(map(self._interval.pending_tokens_of, range(self._interval.schedule.fragments)))
 
     @property
     def tokens(self) -> int:
@@ -234,6 +240,8 @@ class ElasticEngine(OuterSync):
         has_unreported_steps = self._interval.pending_tokens > 0 or connections.config.fragments > 1 or self._is_over
         self._publisher.publish(self._committed_state.header(commit), checks_moments=has_unreported_steps)
         connections.endpoint.set_state(commit, self._committed_state.state_hash)
+        if not self._hooks.has_data():
+            self._interval.shorten_to(0)
         if self._stage is _Stage.LOADED and not self._is_over:
             # Only now, so that a joiner which must leave during these waits has a state to leave with.
             connections.await_group()
@@ -287,6 +295,9 @@ class ElasticEngine(OuterSync):
     @property
     def _is_over(self) -> bool:
         return self.outer_step == self._interval.schedule.outer_steps
+
+    def _on_revision(self) -> None:
+        self._interval.schedule = self._connections.live.schedule
 
     def _sync(self) -> Sync:
         """Make attempts until one commits, or until this replica has loaded another state."""
@@ -359,7 +370,7 @@ class ElasticEngine(OuterSync):
     def _on_quorum(self, number: int, reports: Sequence[MemberReport]) -> None:
         """Emit the events of a new quorum. The attempt's thread calls this before it exchanges data."""
         sync_events = self._connections.sync_events
-        self._timing.check_trained(reports)
+        self._timing.check_trained(reports, has_data=self._hooks.has_data())
         sync_events.on_wait_ended()
         sync_events.on_quorum(number, [report.slot for report in reports])
         if self._join_is_due:
@@ -400,8 +411,7 @@ class ElasticEngine(OuterSync):
             members=[Member(report.slot, report.incarnation) for report in participants],
         )
         self._alerts.record(outer_step, attempt, state.recent)
-        retired_before = state.retired
-        state.retired = connections.extend_retired(retired_before, min(report.retired for report in participants))
+        connections.take_changes(min(report.known_changes for report in participants), outer_step, participants)
         merge_alpha = connections.config.merge_alpha if contribution.stored is not None else 0.0
         state.fragments[contribution.fragment].write_parameters(merge_alpha)
         self._interval.mark_averaged(contribution.fragment, contribution.trained_tokens, contribution.report.lr_sum)
@@ -412,7 +422,7 @@ class ElasticEngine(OuterSync):
             outer_step=outer_step,
             participants=tuple(sorted(report.slot for report in participants)),
             progress=attempt.progress,
-            retired=state.retired[len(retired_before) :],
+            overlapping=tuple(report.slot for report in participants if report.overlaps),
             tokens=contribution.report.tokens,
             all_tokens=sum(report.tokens for report in participants),
             wait_s=attempt.wait_s,
@@ -501,6 +511,8 @@ class ElasticEngine(OuterSync):
         self._discard_contribution()
         self._connections.endpoint.set_progress(at_sync=False)
         self._interval.begin(self.outer_step)
+        if not self._hooks.has_data():
+            runtime.Event().wait(_IDLE_S)
         return Sync(kind=SyncKind.POSTPONED, outer_step=self.outer_step)
 
     # -- a state from a peer ---------------------------------------------------------------------------------------

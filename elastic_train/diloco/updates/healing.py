@@ -137,6 +137,8 @@ class Healer:
             return CannotCatchUp.PREDECESSOR
         if not self._confirm(snapshot):
             return None
+        # First, as it may bring another schedule.
+        self._hooks.load_positions(snapshot, included=included is not None)
         count = len(self._committed_state.fragments)
         # A fragment's local updates matter only if it syncs again before the run ends.
         fragments_to_sync = {step % count for step in range(offer.outer_step, interval.schedule.outer_steps)[:count]}
@@ -146,7 +148,6 @@ class Healer:
             self._adopt(snapshot, carried=fragments_to_sync)
             if included is not None:
                 self._committed_state.fragments[included.fragment].write_parameters(merge_alpha)
-        self._hooks.load_positions(snapshot, included=included is not None)
         before = interval.pending_tokens
         if included is not None:
             interval.mark_averaged(included.fragment, included.trained_tokens, included.report.lr_sum)

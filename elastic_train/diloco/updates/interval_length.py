@@ -112,12 +112,17 @@ class IntervalTiming:
             has_pending_tokens = any(map(interval.pending_tokens_of, range(interval.schedule.fragments)))
             interval.shorten_to(steps or int(not has_pending_tokens))
 
-    def check_trained(self, reports: Sequence[MemberReport]) -> None:
-        """Raise ``EmptyInterval`` if all participants skipped their steps to meet peers that did not come."""
+    def check_trained(self, reports: Sequence[MemberReport], *, has_data: bool) -> None:
+        """Raise ``EmptyInterval`` if all participants skipped their steps to meet peers that did not come.
+
+        A replica without data accepts an empty commit that takes changes. Those may give it the data of dead replicas.
+        """
         interval = self._interval
         if not (interval.is_shortened and interval.schedule.quota(interval.outer_step)):
             return
         tokens = {report.slot: report.tokens for report in participants_of(reports)}
+        if not has_data and min(report.known_changes for report in reports) > self._connections.live.revision.number:
+            return
         if self._connections.settings.slot in tokens and not any(tokens.values()):
             raise EmptyInterval("no replica has trained since the last sync")
 

@@ -87,13 +87,19 @@ class Prefetcher:
         """The offer of the running transfer, until the log has said that the rank waits for it."""
         self._logged_outer_step = -1
 
-    def run(self, at_least: int = 0) -> None:
-        """Follow the donors from that outer step on until the model is built, or until that has cost them too much."""
+    def run(self, at_least: int = 0, *, once: bool = False) -> None:
+        """Follow the donors from that outer step on until the model is built, or until that has cost them too much.
+
+        Args:
+            once: stop with the first complete state, or at once if the donors have not reached that outer step.
+        """
+        if once and self._replica_group.any(self._newest_commit() < at_least):
+            return
         self._keep(self._inherited())
         misses, outer_states = 0, 0
         while (
             misses < _MAX_MISSES
-            and outer_states < _MAX_OUTER_STATES
+            and outer_states < (1 if once else _MAX_OUTER_STATES)
             and not self._replica_group.any(self._built.is_set())
         ):
             # Until a commit's snapshot is published, the registry offers the one before, which would be a miss.

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import logging
 import re
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
@@ -49,6 +49,9 @@ _CANCEL_PAUSE_MAX_S = 10.0
 _SUFFIX_BYTES = 3
 _CANCEL_S = 30.0
 """How long the next job, or the end of the run, waits for one to be cancelled."""
+_TIME_BEFORE_SUCCESSOR = 0.75
+"""The share of a job's time after which its successor is asked for. The rest is for the queue, and an early one costs
+no more than a move."""
 _MAX_CALLS = 16
 """Maximum of concurrent calls to the batch system."""
 _REASON_S = 3.0
@@ -80,8 +83,12 @@ class BatchAllocation(Allocation):
 class BatchJob(JobTrait):
     """One job of any batch system, as Monarch sees jobs."""
 
-    def __init__(self, queue: BatchQueue, request: JobRequest) -> None:
+    def __init__(self, queue: BatchQueue, request: JobRequest, unwanted: Collection[str] = ()) -> None:
+        """``unwanted`` are those of the hosts to avoid that will not serve again."""
         super().__init__()
+        self.unwanted = unwanted
+        self.ends_soon_at: float | None = None
+        """Loop time from which its time limit is near; None: not known yet."""
         self._queue = queue
         self.request = request
         self.job_id = ""
@@ -152,7 +159,7 @@ class BatchScheduler(Scheduler):
     def is_local(self) -> bool:
         return False
 
-    async def allocate(self, name: str) -> Allocation:
+    async def allocate(self, name: str, avoid: Collection[str] = ()) -> Allocation:
         reported: set[str] = set()
 
         def on_failure(failure: BaseException) -> None:
@@ -163,7 +170,7 @@ class BatchScheduler(Scheduler):
         retrying = retry_until_cancelled(
             HostFailed, QueueUnreachable, JobRefused, on_failure=on_failure, pause_max_s=_PAUSE_MAX_S
         )
-        return await retrying(self._try_allocate, name)
+        return await retrying(self._try_allocate, name, avoid)
 
     async def release(self, allocation: Allocation, *, failed: bool = False, within_s: float = 0.0) -> None:
         assert isinstance(allocation, BatchAllocation)
@@ -209,13 +216,20 @@ class BatchScheduler(Scheduler):
     def is_leaving(self, host: str) -> bool:
         return host in self._leaving_hosts
 
+    def ends_soon(self, allocation: Allocation) -> bool:
+        assert isinstance(allocation, BatchAllocation)
+        return allocation.job.ends_soon_at is not None and loop_time() >= allocation.job.ends_soon_at
+
     async def _watch_leaving_hosts(self) -> None:
-        """Poll which of the run's hosts an operator wants emptied."""
+        """Poll which of the run's hosts an operator wants emptied, and ask once for each job's time limit."""
         while True:
             await asyncio.sleep(self._settings.poll_s)
             names = {worker.host for job in self._allocated_jobs for worker in job.workers}
             try:
                 reasons = await self._run_in_thread(partial(self._queue.leaving, names)) if names else {}
+                for job in [job for job in self._allocated_jobs if job.ends_soon_at is None]:
+                    left_s = await self._run_in_thread(partial(self._queue.seconds_left, job.job_id))
+                    job.ends_soon_at = loop_time() + _TIME_BEFORE_SUCCESSOR * left_s
             except QueueUnreachable as error:
                 logger.warning("the state of the hosts is unknown: %s", error)
                 continue
@@ -223,9 +237,9 @@ class BatchScheduler(Scheduler):
                 self._note(f"{host} is to be emptied ({reasons[host]}): its replica leaves")
             self._leaving_hosts = names & reasons.keys()
 
-    async def _try_allocate(self, name: str) -> Allocation:
+    async def _try_allocate(self, name: str, avoid: Collection[str]) -> Allocation:
         try:
-            return await self._refusals.judge(name, self._run_job(name))
+            return await self._refusals.judge(name, self._run_job(name, avoid))
         except JobRefused as refusal:
             if self._submissions:
                 await asyncio.wait(self._submissions)
@@ -234,19 +248,19 @@ class BatchScheduler(Scheduler):
             # Other jobs were accepted, so this may be temporary: a job limit, or too few nodes.
             raise
 
-    async def _run_job(self, name: str) -> BatchAllocation:
+    async def _run_job(self, name: str, avoid: Collection[str]) -> BatchAllocation:
         """Submit one job and wait for all its hosts."""
         self._job_count += 1
-        avoid = self._failed_hosts.names(loop_time()) if self._queue.can_avoid else ()
+        failed = self._failed_hosts.names(loop_time())
         request = job_request(
             self._config,
             self._queue,
             name=f"{name.replace('_', '-')}-{self._run_suffix}-{self._job_count}",
             call=rendezvous_address(self._config.orchestrator.advertise_host, self._rendezvous.port),
             token=self._rendezvous.token,
-            avoid=avoid,
+            avoid=tuple(sorted({*failed, *avoid})) if self._queue.can_avoid else (),
         )
-        job = BatchJob(self._queue, request)
+        job = BatchJob(self._queue, request, avoid)
         expected = self._rendezvous.expect(request.name, request.hosts)
         submitting = asyncio.ensure_future(self._run_in_thread(job.apply))
         self._submissions.add(submitting)
@@ -369,8 +383,10 @@ class BatchScheduler(Scheduler):
             complete.cancel()
 
     def _excludes(self, job: BatchJob) -> tuple[str, ...]:
-        """Return the hosts that the job cannot get."""
-        return () if self._queue.avoids_softly else job.request.avoid
+        """Return the hosts that the job cannot get because they have failed."""
+        return (
+            () if self._queue.avoids_softly else tuple(host for host in job.request.avoid if host not in job.unwanted)
+        )
 
     async def _query_reason(self, job: BatchJob) -> str:
         """Return the batch system's reason for a job's status; empty if there is none in time."""

@@ -21,8 +21,6 @@ class HostPool:
         self._shares = replicas_per_host
         self._removed: dict[str, list[int]] = {}
         """The free shares of removed hosts. A host may be added again while it still has a replica."""
-        self.taken = 0
-        """How many shares are in use."""
 
     @property
     def names(self) -> list[str]:
@@ -49,20 +47,20 @@ class HostPool:
         """Whether the host is cooling down."""
         return self._failure_time(host, now) > -float("inf")
 
-    def has_room(self, count: int) -> bool:
-        """Whether ``count`` hosts have a free share."""
-        return sum(map(bool, self._free.values())) >= count
+    def has_room(self, count: int, avoid: Collection[str] = ()) -> bool:
+        """Whether ``count`` hosts have a free share, other than those to ``avoid``."""
+        return sum(bool(shares) for host, shares in self._free.items() if host not in avoid) >= count
 
-    def take(self, now: float, count: int = 1) -> tuple[HostShare, ...]:
+    def take(self, now: float, count: int = 1, avoid: Collection[str] = ()) -> tuple[HostShare, ...]:
         """Take a share of each of the ``count`` hosts with the most free shares; empty if there are too few.
 
         Among recently failed hosts, prefer the oldest failure.
         """
-        if not self.has_room(count):
+        if not self.has_room(count, avoid):
             return ()
-        evenly = sorted(self._free, key=lambda host: -len(self._free[host]))
+        evenly = sorted((host for host in self._free if host not in avoid), key=lambda host: -len(self._free[host]))
         best = sorted(evenly, key=lambda host: (not self._free[host], self._failure_time(host, now)))[:count]
-        if self._groups_that_fit(count) - self._groups_that_fit(count, without=best) > 1:
+        if self.groups_that_fit(count) - self.groups_that_fit(count, without=best) > 1:
             # The remaining shares would be concentrated on too few hosts.
             best = evenly[:count]
         return tuple(self._take(host) for host in best)
@@ -70,17 +68,15 @@ class HostPool:
     def give_back(self, share: HostShare, *, failed: bool, now: float) -> None:
         """Release a share."""
         (self._removed if self.is_leaving(share.host) else self._free)[share.host].append(share.position)
-        self.taken -= 1
         if failed:
             self._failed_at[share.host] = now
 
     def _take(self, host: str) -> HostShare:
         position = min(self._free[host])
         self._free[host].remove(position)
-        self.taken += 1
         return HostShare(host=host, position=position)
 
-    def _groups_that_fit(self, count: int, without: Collection[str] = ()) -> int:
+    def groups_that_fit(self, count: int, without: Collection[str] = ()) -> int:
         """Count how many more groups of ``count`` hosts fit, after taking a share of each host in ``without``."""
         free = [len(positions) - (host in without) for host, positions in self._free.items()]
         groups = 0

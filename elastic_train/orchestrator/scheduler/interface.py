@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Any
 
@@ -84,8 +84,12 @@ class Scheduler(ABC):
         """Whether every replica runs on this machine, as processes that the controller can end by their pids."""
 
     @abstractmethod
-    async def allocate(self, name: str) -> Allocation:
-        """Wait for hosts for ``name``. A failed host is used only if no other is free."""
+    async def allocate(self, name: str, avoid: Collection[str] = ()) -> Allocation:
+        """Wait for hosts for ``name``. A failed host is used only if no other is free.
+
+        Args:
+            avoid: hosts that it must not get, as far as the scheduler can keep to that.
+        """
 
     @abstractmethod
     async def release(self, allocation: Allocation, *, failed: bool = False, within_s: float = 0.0) -> None:
@@ -96,6 +100,14 @@ class Scheduler(ABC):
             within_s: time until the processes end by themselves. A lost host cannot confirm their end, so the release
                 waits this long.
         """
+
+    def may_have_hosts(self, avoid: Collection[str] = ()) -> bool:
+        """Return False if it is known that one more replica gets no hosts of its own now."""
+        return not self.is_local
+
+    def ends_soon(self, allocation: Allocation) -> bool:
+        """Return whether an allocation is so near its time limit that its successor should be asked for."""
+        return False
 
     def is_leaving(self, host: str) -> bool:
         """Return whether an allocated host is to be emptied. Its replicas then leave in order."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -103,6 +104,10 @@ class BatchQueue(ABC):
             JobRefused: this user may not.
             QueueUnreachable: it did not get through.
         """
+
+    def seconds_left(self, job: str) -> float:
+        """Return how long a running job may train until its time limit. The default has none. Raises as ``look``."""
+        return math.inf
 
     def leaving(self, hosts: Collection[str]) -> Mapping[str, str]:
         """Return those of the hosts that an operator has marked to be emptied, with the reasons. The default is none.

@@ -7,7 +7,7 @@ reach each other. A simulated host runs the same program and can fail in the sam
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 
 from elastic_train.config import EnvironmentProblem, RunConfig
@@ -45,10 +45,12 @@ class SshScheduler(WorkerScheduler):
         return self._hosts.names
 
     @property
-    def serves_a_second_replica(self) -> bool:
-        """Whether, beside one replica that has hosts, another has some or can get them."""
-        count = self._config.orchestrator.hosts_per_replica
-        return self._hosts.taken > count or self._hosts.has_room(count)
+    def free_replicas(self) -> int:
+        """How many more replicas the hosts have room for."""
+        return self._hosts.groups_that_fit(self._config.orchestrator.hosts_per_replica)
+
+    def may_have_hosts(self, avoid: Collection[str] = ()) -> bool:
+        return self._hosts.has_room(self._config.orchestrator.hosts_per_replica, avoid)
 
     def is_leaving(self, host: str) -> bool:
         return self._hosts.is_leaving(host)
@@ -106,19 +108,19 @@ class SshScheduler(WorkerScheduler):
                 raise EnvironmentProblem(f"{other} and {host} are the same host, {address}: use one name for it")
         self._addresses |= new
 
-    async def _try_allocate(self, name: str) -> Allocation:
+    async def _try_allocate(self, name: str, avoid: Collection[str]) -> Allocation:
         while True:
-            if not self._hosts.has_room(self._config.orchestrator.hosts_per_replica):
+            if not self.may_have_hosts(avoid):
                 self._note(f"{name} waits for a free host: name one after `elastic-train hosts --add`")
-            allocation = await super()._try_allocate(name)
+            allocation = await super()._try_allocate(name, avoid)
             # A host may have been removed while its worker started.
             if not any(map(self.is_leaving, allocation.host_names)):
                 return allocation
             await self.release(allocation)
 
-    async def _take(self) -> tuple[HostShare, ...]:
+    async def _take(self, avoid: Collection[str]) -> tuple[HostShare, ...]:
         async with self._hosts_changed:
-            while not (shares := self._hosts.take(loop_time(), self._config.orchestrator.hosts_per_replica)):
+            while not (shares := self._hosts.take(loop_time(), self._config.orchestrator.hosts_per_replica, avoid)):
                 await self._hosts_changed.wait()
             return shares
 
@@ -153,7 +155,7 @@ class ProcessScheduler(WorkerScheduler):
         self._process_count = 0
         self._used_positions: set[int] = set()
 
-    async def _take(self) -> tuple[HostShare, ...]:
+    async def _take(self, avoid: Collection[str]) -> tuple[HostShare, ...]:
         return tuple(self._add_host() for _ in range(self._config.orchestrator.hosts_per_replica))
 
     async def _give_back(self, part: HostShare, *, failed: bool) -> None:

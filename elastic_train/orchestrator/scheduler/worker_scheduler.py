@@ -10,7 +10,7 @@ import contextlib
 import os
 import signal
 from abc import abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -180,7 +180,7 @@ class WorkerScheduler(Scheduler):
         """Distinguishes this run's files on a host from those of other runs."""
 
     @abstractmethod
-    async def _take(self) -> tuple[HostShare, ...]:
+    async def _take(self, avoid: Collection[str]) -> tuple[HostShare, ...]:
         """Wait for shares of different hosts, for one replica."""
 
     @abstractmethod
@@ -207,12 +207,12 @@ class WorkerScheduler(Scheduler):
     def is_local(self) -> bool:
         return False
 
-    async def allocate(self, name: str) -> Allocation:
+    async def allocate(self, name: str, avoid: Collection[str] = ()) -> Allocation:
         def on_failure(failure: BaseException) -> None:
             self._note(f"{name}: no hosts: {failure}")
 
         async def try_once() -> Allocation:
-            return await self._refusals.judge(name, self._try_allocate(name))
+            return await self._refusals.judge(name, self._try_allocate(name, avoid))
 
         return await retry_until_cancelled(HostFailed, on_failure=on_failure, pause_max_s=_PAUSE_MAX_S)(try_once)
 
@@ -230,8 +230,8 @@ class WorkerScheduler(Scheduler):
                 # If some hosts were lost, only those count as failed.
                 await self._give_back(host.share, failed=failed and (host in silent or not silent))
 
-    async def _try_allocate(self, name: str) -> Allocation:
-        shares = await self._take()
+    async def _try_allocate(self, name: str, avoid: Collection[str]) -> Allocation:
+        shares = await self._take(avoid)
         starts = [asyncio.ensure_future(self._start(share)) for share in shares]
         try:
             return Allocation(name=name, hosts=tuple(await asyncio.gather(*starts)))

@@ -14,6 +14,8 @@ from typing import Any
 
 from torchtitan.config import TORCH_DTYPE_MAP
 
+from elastic_train.config import CheckpointConfig
+from elastic_train.config.live import SYNC_EVERY
 from elastic_train.data.run_data import DATA_FILE
 from elastic_train.diloco.engine import OuterSync, Sync
 from elastic_train.replica.checkpoint.content import copy_full_state, copy_parameters, estimated_bytes
@@ -45,7 +47,6 @@ class Checkpointer:
         config, incarnation = context.config, context.incarnation
         self._context = context
         self._state = state
-        self._settings = config.checkpoint
         self._folder = context.checkpoint_folder
         files = run_files(incarnation.run_dir, config.checkpoint.folder)
         self._writer = CheckpointWriter(
@@ -57,20 +58,28 @@ class Checkpointer:
             replica_group=context.replica_group,
             on_saved=self._log_saved,
             on_note=context.sync_events.note,
+            on_failed=self._log_failed,
+            is_successor=incarnation.is_successor,
             enclosed=[files / name for name in (CONFIG_FILE, DATA_FILE, WANDB_FILE)],
             earlier=partial(earlier_checkpoint_folders, incarnation.run_dir, files),
             is_orphan=is_orphan,
             stall_s=min(STALL_S, config.recovery.save_hang_timeout_s),
         )
 
+    @property
+    def _settings(self) -> CheckpointConfig:
+        return self._context.config.checkpoint
+
     def save_if_due(self, engine: OuterSync, sync: Sync) -> None:
-        """Save at the first commit after each ``checkpoint.interval``, if this is the lowest slot in the quorum."""
+        """Save on request, and at the first commit after each ``checkpoint.interval``. The lowest participant does."""
         context, step = self._context, self._state.counters.step
         is_due = self._settings.enable and context.schedule.passes(engine.outer_step, self._settings.interval)
+        is_due |= context.live.revision.writer is not None and context.live.revision.outer_step == engine.outer_step
         if not is_due or step >= context.schedule.steps or min(sync.participants) != context.incarnation.slot:
             return
         if self._writer.is_busy():
             context.sync_events.note(f"no checkpoint of step {step}: the previous one is still being written")
+            context.sync_events.emit("checkpoint_failed", outer_step=engine.outer_step, inner_step=step)
             return
         self.save(engine, full=True, wait=False)
 
@@ -97,7 +106,7 @@ class Checkpointer:
                 failure = f"no checkpoint of step {info.step}: a rank could not copy its state; see its log"
                 if wait:
                     raise NotWritten(failure)
-                self._context.sync_events.note(failure)
+                self._log_failed(info, failure)
                 return
             self._writer.start(entries, info, copies=copies, size=self._estimate_bytes(full), notes_failure=not wait)
         if wait:
@@ -128,17 +137,19 @@ class Checkpointer:
         self._writer.close()
 
     def _gather_info(self, engine: OuterSync, full: bool) -> CheckpointInfo:
-        context = self._context
+        context, step = self._context, self._state.counters.step
         return CheckpointInfo(
-            step=self._state.counters.step,
+            step=step,
             outer_step=engine.outer_step,
             state_hash=engine.anchor_hash(context.replica_group.gather_int),
             full=full,
-            origin=training_identity(context.config) | {ROLES_BY_PLACE: context.incarnation.roles_by_place},
+            origin=training_identity(context.config)
+            | {ROLES_BY_PLACE: context.incarnation.roles_by_place, SYNC_EVERY: context.schedule.sync_every_at(step)},
             # The data positions travel with the state, through every failure and resume.
             tokens=int(self._state.dataloader.committed.samples) * context.config.training.seq_len,
             losses=tuple(engine.recent_losses()),
             restores=context.incarnation.restores,
+            history=context.incarnation.history.after(context.live.first_config, context.live.revision.settings),
         )
 
     def _copy_state(self, engine: OuterSync, full: bool, copies: HostCopies) -> dict[str, Any] | None:
@@ -159,6 +170,11 @@ class Checkpointer:
 
     def _record_progress(self) -> None:
         self._context.heartbeat.record_progress(Phase.SAVE)
+
+    def _log_failed(self, info: CheckpointInfo, text: str) -> None:
+        sync_events = self._context.sync_events
+        sync_events.note(text)
+        sync_events.emit("checkpoint_failed", outer_step=info.outer_step, inner_step=info.step, error=text)
 
     def _log_saved(self, checkpoint: Checkpoint, duration_s: float) -> None:
         self._context.sync_events.emit(

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import xxhash
 
+from elastic_train.config.live import ConfigHistory
 from elastic_train.futures import in_daemon_thread
 from elastic_train.storage.store_path import Location, StorePath
 
@@ -57,6 +58,8 @@ class CheckpointInfo:
     """The training losses of the last syncs, by which a resumed run notices a spike."""
     restores: int = 0
     """How often the run had gone back to a checkpoint. Each time begins another history."""
+    history: ConfigHistory = dataclasses.field(default_factory=ConfigHistory)
+    """The changes that the run had taken while it trained."""
 
 
 class CheckpointManifest(NamedTuple):
@@ -113,6 +116,7 @@ def read_manifest(path: Location) -> CheckpointManifest:
             losses = content["facts"].get("losses", [])
             if type(losses) is not list or not all(type(loss) is float and math.isfinite(loss) for loss in losses):
                 raise ValueError('"losses" is not a list of losses')
+            history = ConfigHistory.from_json(content["facts"].get("history", dataclasses.asdict(ConfigHistory())))
             for name, entry in content["files"].items():
                 if not _FILE_NAME.fullmatch(name):
                     raise ValueError(f"{name[:80]!r} is not the name of a file in this folder")
@@ -125,7 +129,7 @@ def read_manifest(path: Location) -> CheckpointManifest:
         raise CorruptCheckpoint(f"{manifest} has a wrong checksum")
     facts = {name: content["facts"].get(name) for name in (*_REQUIRED_FACTS, "tokens", "restores")}
     facts["full"] = facts.pop(_FULL_KEY)
-    return CheckpointManifest(CheckpointInfo(**facts, losses=tuple(losses)), content["files"])
+    return CheckpointManifest(CheckpointInfo(**facts, losses=tuple(losses), history=history), content["files"])
 
 
 def index_name(files: Files) -> str:

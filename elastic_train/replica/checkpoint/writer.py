@@ -71,6 +71,8 @@ class CheckpointWriter:
         replica_group: ReplicaGroup,
         on_saved: Callable[[Checkpoint, float], None],
         on_note: Callable[[str], None],
+        on_failed: Callable[[CheckpointInfo, str], None],
+        is_successor: bool = False,
         enclosed: Sequence[Location] = (),
         earlier: Callable[[], Sequence[Location]] = tuple,
         is_orphan: Callable[[], bool] = lambda: False,
@@ -83,7 +85,9 @@ class CheckpointWriter:
             keep: number of resumable checkpoints to keep, newest first; 0: all.
             device: this rank's device. torch's writer uses it even if all tensors are on the host.
             on_saved: called on rank 0, from another thread, with the complete checkpoint and the seconds it took.
-            on_note: called on rank 0, from any thread, with the message about a failure or a stall.
+            on_note: called on rank 0, from any thread, with the message about a stall.
+            on_failed: called on rank 0, from another thread, with the message about a write that has failed.
+            is_successor: the slot's previous incarnation may still write, so its files stay until the first write here.
             enclosed: files to copy into each checkpoint, if they exist.
             earlier: returns the checkpoint folders of the job's earlier runs, over which ``keep`` counts as well.
             is_orphan: an orphan prunes nothing, as the run may be loading an older checkpoint without it.
@@ -99,6 +103,7 @@ class CheckpointWriter:
         self._is_rank_0 = replica_group.rank == 0
         self._on_saved = on_saved
         self._on_note = on_note if self._is_rank_0 else lambda text: None
+        self._on_failed = on_failed if self._is_rank_0 else lambda info, text: None
         self._enclosed = enclosed
         self._earlier = earlier
         self._is_orphan = is_orphan
@@ -110,7 +115,8 @@ class CheckpointWriter:
         self._writes = 0
         self._is_stalled = False
         self._clearing = runtime.Thread(target=self._clear_leftovers, args=(pulse_s,), name="leftovers", daemon=True)
-        if self._is_rank_0:
+        self._clears_later = is_successor and self._is_rank_0
+        if self._is_rank_0 and not is_successor:
             self._clearing.start()
 
     def is_busy(self) -> bool:
@@ -135,9 +141,12 @@ class CheckpointWriter:
         Args:
             copies: of ``state``, which the write completes first. None: it is complete.
             size: estimated bytes of all ranks, for the message about a full disk.
-            notes_failure: whether a failure goes to ``on_note``.
+            notes_failure: whether a failure goes to ``on_failed``.
         """
         self.join()
+        if self._clears_later:
+            self._clears_later = False
+            self._clearing.start()
         if self._replica_group.any(self._progress.error is not None):
             # Some ranks may have failed in a collective that others never reached.
             dist.destroy_process_group(self._group)
@@ -245,7 +254,9 @@ class CheckpointWriter:
                         with contextlib.suppress(OSError, StoreRefused):
                             clear_stagings(self._folder, self._slot, own_pulse=self._pulse.path)
                     if notes_failure:
-                        self._on_note(f"the checkpoint of step {info.step} could not be written: {progress.error}")
+                        self._on_failed(
+                            info, f"the checkpoint of step {info.step} could not be written: {progress.error}"
+                        )
         with progress.in_storage():
             self._pulse.wait_until_removed()
 

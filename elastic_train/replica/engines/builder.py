@@ -76,6 +76,10 @@ class EngineBuilder(ABC):
         """Make the group that connects this rank to the same rank of other replicas. The trainer may abort it."""
         return make_group(context.config.diloco, titan_fixes.DEVICE, context.device)
 
+    def await_prefetch(self, context: RankContext, is_draining: Callable[[], bool]) -> None:
+        """On a joiner, after its throw-away step: wait for the transfer that ``prepare`` has begun."""
+        return
+
     @abstractmethod
     def build(
         self,

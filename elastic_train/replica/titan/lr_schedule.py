@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from torchtitan.components.optimizer import LRSchedulersContainer, OptimizersContainer
+
+from elastic_train.config import RunConfig
+from elastic_train.config.derived import learning_rate
 
 
 class LRSchedule(LRSchedulersContainer):
@@ -23,11 +27,21 @@ class LRSchedule(LRSchedulersContainer):
             )
             factor, end = next(iter(titan_schedulers)).lr_lambdas[0], self.total_steps or training_steps
             # Beyond its end torchtitan's rate turns negative, rises again, or fails an assertion.
-            schedule = LRSchedule(optimizers, lambda step: factor(min(step, end)))
+            schedule = LRSchedule(optimizers, first_factor := lambda step: factor(min(step, end)))
+            schedule.first_factor = first_factor
             schedule.metric = f"lr/{self.optimizer_name}"
             return schedule
 
     metric: str
+    first_factor: Callable[[int], float]
+    """The share of the peak rate after so many steps, by the config that the run began with."""
+
+    def follow(self, config: RunConfig | None, first_lr: float) -> None:
+        """Take the rates of a config that has changed, from now on; None: those of the first, with ``first_lr``."""
+        factor = self.first_factor if config is None else lambda step: learning_rate(config, step + 1) / first_lr
+        for scheduler in self:
+            scheduler.lr_lambdas = [factor] * len(scheduler.lr_lambdas)
+        set_lr_step(self, lr_step(self))
 
     def get_metrics(self) -> dict[str, float]:
         return {self.metric: float(self.schedulers[0].get_last_lr()[0])}

@@ -26,6 +26,8 @@ class StepParts:
         self._read_s = 0.0
         self.passes: int = trainer.gradient_accumulation_steps
         dims = trainer.parallel_dims
+        self.divisible_rows: int = 1 if dims.pp_enabled else trainer.config.training.local_batch_size
+        """The sequences of a pass that may be trained in several. A pipeline's stages are built for all of them."""
         has_loss = not dims.pp_enabled or trainer.pp_has_last_stage
         # Tensor parallel ranks each have the loss of the same tokens.
         self._loss_share = data_ranks * dims.pp / dims.world_size if has_loss else 0.0

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from elastic_train.config import EnvironmentProblem, RunConfig
+from elastic_train.config.derived import global_step_tokens
 from elastic_train.config.mixture import source_names, training_sources
 from elastic_train.data.host_cache.corpus import tokenizer_folder
 from elastic_train.data.input_checks import (
@@ -83,7 +84,10 @@ def _epochs_notes(config: RunConfig, training: Sequence[Source], resumed: Resume
         # The hosts may have a cache of their own.
         return [f"the epochs cannot be told: {problem}"]
     step, read = (resumed.step, resumed.tokens) if resumed else (0, {})
-    sizes, to_come = estimated_sizes(sources, folder, config.training.seq_len), tokens_to_come(config, sources, step)
+    sizes, to_come = (
+        estimated_sizes(sources, folder, config.training.seq_len),
+        tokens_to_come(sources, [(step, config.training.steps, global_step_tokens(config))]),
+    )
     return [
         epochs_note(name, tokens, size, read.get(source.selection.section, 0))
         for source, name, tokens, size in zip(sources, source_names(config), to_come, sizes, strict=True)

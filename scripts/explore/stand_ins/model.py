@@ -166,7 +166,7 @@ class Trainer:
     """Implements ``loop.ModelTrainer``, and ``StepParts`` for averaged gradients."""
 
     counts_data = True
-    passes = 1
+    passes = divisible_rows = 1
 
     def __init__(
         self, context: RankContext, batches: Batches, step_s: Callable[[], float], on_pass: Callable[[], None]
@@ -188,7 +188,7 @@ class Trainer:
         loader = ElasticDataLoader.Config(
             virtual_shards=config.training.dataloader.virtual_shards,
             replica=context.incarnation.slot,
-            replicas=config.orchestrator.replicas,
+            replicas=context.live.first_config.orchestrator.replicas,
         )
         self.state = TrainingState(
             model_parts=[model],
@@ -198,6 +198,7 @@ class Trainer:
                 loader, dp_world_size=ranks, dp_rank=context.rank, tokenizer=None, seq_len=1, local_batch_size=1
             ),
             counters=StepCounters(),
+            live=context.live,
             is_loaded=not context.incarnation.joining,
         )
 

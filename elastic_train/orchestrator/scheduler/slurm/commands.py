@@ -5,6 +5,7 @@ A job's status comes from ``scontrol show job``, which asks for that job alone a
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import shlex
@@ -14,6 +15,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from elastic_train.config import EnvironmentProblem
+from elastic_train.config.scheduler.slurm_checks import time_limit_s
 from elastic_train.orchestrator.scheduler.queue import JobPhase, JobRefused, QueueUnreachable
 from elastic_train.orchestrator.scheduler.slurm.site_defaults import (
     binding_defaults,
@@ -116,6 +118,8 @@ class SlurmJob:
     nodes: str = ""
     """Its nodes once it has run, as SLURM writes lists."""
     is_preempted: bool = False
+    left_s: float = math.inf
+    """Until the time limit of a job that runs."""
 
 
 def check() -> None:
@@ -365,7 +369,9 @@ def parse_job(line: str) -> SlurmJob:
         return SlurmJob(phase=JobPhase.PENDING, reason=" ".join(filter(None, details)), is_preempted=is_preempted)
     if state not in _RUNNING:
         raise QueueUnreachable(f"scontrol printed the job state {state[:80]!r}, which is not known")
-    return SlurmJob(phase=JobPhase.RUNNING, nodes=nodes, is_preempted=is_preempted)
+    limit_s, run_s = (time_limit_s(fields.get(name, "")) for name in ("TimeLimit", "RunTime"))
+    left_s = limit_s - (run_s or 0) if limit_s and run_s != math.inf else math.inf
+    return SlurmJob(phase=JobPhase.RUNNING, nodes=nodes, is_preempted=is_preempted, left_s=left_s)
 
 
 def _describe_exit(text: str) -> str:

@@ -6,6 +6,7 @@ the answers of SLURM 22.05. It needs a port that is free on all nodes, and its w
 
 from __future__ import annotations
 
+import math
 import os
 import re
 from collections.abc import Collection, Mapping, Sequence
@@ -81,6 +82,10 @@ class SlurmQueue(BatchQueue):
             return {hosts[0]: output}
         # srun begins each line with the host's index.
         return {host: "".join(re.findall(rf"(?m)^ *{index}: (.*\n)", output)) for index, host in enumerate(hosts)}
+
+    def seconds_left(self, job: str) -> float:
+        status = commands.show_job(job)
+        return math.inf if status is None else status.left_s - self._grace_s
 
     def leaving(self, hosts: Collection[str]) -> Mapping[str, str]:
         return commands.list_draining(hosts) if hosts else {}

@@ -8,7 +8,6 @@ from typing import Any
 import torch
 
 from elastic_train import runtime
-from elastic_train.data.position import PositionTable
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.replica.checkpoint.job_record import earlier_checkpoint_folders
 from elastic_train.replica.checkpoint.retention import spare
@@ -72,20 +71,23 @@ class ElasticAdapter(LoopAdapter):
     def progress(self) -> torch.Tensor:
         return self._callbacks.data_progress()
 
+    def has_data(self) -> bool:
+        incarnation = self._context.incarnation
+        # Before that change, the shards of this slot may be taken away as those of a dead replica.
+        is_added = self._context.live.revision.number >= incarnation.added_in
+        return is_added and self._state.dataloader.owners.has_data(incarnation.slot)
+
     def moments(self) -> Mapping[str, torch.Tensor]:
         return moments(self._state.optimizers)
 
     def load_state(self, snapshot: Snapshot) -> None:
         load_moments(self._state.optimizers, snapshot.sections["inner"])
         self._state.load_counters(snapshot.header["extra"])
-        self._state.dataloader.retire(snapshot.header["retired"])
 
     def load_positions(self, snapshot: Snapshot, *, included: bool) -> None:
-        dataloader = self._state.dataloader
         if self._state.is_loaded:
             # Peers committed only this replica's own progress on its shards, so its read position stays.
-            dataloader.commit(PositionTable.from_list(snapshot.header["extra"]["positions"]))
+            self._state.load_commit(snapshot.header["extra"])
         else:
             # A joiner has the counters of its moments, and its predecessor may have counted in a later commit.
             self._state.load_counters(snapshot.header["extra"])
-        dataloader.retire(snapshot.header["retired"])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from functools import partial
 
 import torch
@@ -78,10 +79,15 @@ class ElasticBuilder(EngineBuilder):
             host=incarnation.host,
             is_enabled=config.diloco.prepare_groups,
         )
-        if incarnation.joining:
+        if incarnation.joining and not incarnation.is_successor:
             # Its group then connects beside the throw-away step and the transfer.
             self._group_planner.enter(JoinStage.BUILDING)
         return group
+
+    def await_prefetch(self, context: RankContext, is_draining: Callable[[], bool]) -> None:
+        prefetch, self._prefetch = self._prefetch, None
+        if prefetches(context.incarnation):
+            finish_on_all_ranks(prefetch, context, is_draining)
 
     def build(
         self,
@@ -94,9 +100,7 @@ class ElasticBuilder(EngineBuilder):
         restored: OuterContent | None,
     ) -> OuterSync:
         """Build the elastic engine. The replica becomes a member later, in ``open_membership``."""
-        incarnation, config = context.incarnation, context.config
-        if incarnation.joining and prefetches(config):
-            finish_on_all_ranks(self._prefetch, context, callbacks.is_draining)
+        incarnation = context.incarnation
         hooks = ElasticAdapter(context, state, callbacks)
         schedule = context.schedule
         if schedule.diloco_from == schedule.first:
@@ -107,13 +111,11 @@ class ElasticBuilder(EngineBuilder):
         build_diloco = partial(_build_diloco, context, state, hooks, connections, None)
         return GradientEngine(
             connections,
-            schedule=schedule,
             state=ModelState(state.model_parts, state.optimizers, connections.frozen),
-            shape=step_hooks.shape,
             hooks=step_hooks,
             layout_digest=layout_digest(map(layout_of, split(state.model_parts, schedule.fragments))),
             losses=() if restored is None else restored.recent.losses(),
-            build_diloco=build_diloco if schedule.diloco_from < schedule.outer_steps else None,
+            build_diloco=build_diloco if context.config.diloco.traits.outer_state else None,
         )
 
     def _connect(
@@ -156,7 +158,7 @@ class ElasticBuilder(EngineBuilder):
                 quorums_before=incarnation.quorums_before,
                 largest_step=max([1.0, *(muon.largest_step() for muon in muons)]),
             ),
-            config=config.diloco,
+            live=context.live,
             replica_group=context.replica_group,
             group=group,
             request=request,
@@ -197,4 +199,4 @@ def _build_diloco(
     if restored is not None:
         fill_fragments(fragments, state.model_parts, restored)
     recent = None if restored is None else restored.recent
-    return ElasticEngine(connections, schedule=context.schedule, fragments=fragments, hooks=hooks, recent=recent)
+    return ElasticEngine(connections, fragments=fragments, hooks=hooks, recent=recent)

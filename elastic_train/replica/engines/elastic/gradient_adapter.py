@@ -39,12 +39,12 @@ class GradientAdapter(LoopAdapter):
     def __init__(self, context: RankContext, state: TrainingState, callbacks: LoopCallbacks) -> None:
         super().__init__(context, state, callbacks)
         self._parts = callbacks.step_parts
-        self.shape = BatchShape(
-            replicas=context.config.orchestrator.replicas,
+        self._whole_shape = BatchShape(
+            replicas=context.live.first_config.orchestrator.replicas,
             passes=self._parts.passes,
             pass_tokens=tokens_of_step(context.config) // self._parts.passes,
         )
-        self._divisor = torch.tensor(self.shape.tokens, device=context.device)
+        self._divisor = torch.tensor(self._whole_shape.tokens, device=context.device)
         self._experts = [module for part in state.model_parts for module in part.modules() if isinstance(module, MoE)]
         self._loaders = {context.incarnation.slot: state.dataloader}
         self._read: dict[int, _SlotStep] = {}
@@ -54,14 +54,29 @@ class GradientAdapter(LoopAdapter):
         # The peers wait for a joiner in every step, so it has no more time than they.
         return Phase.SYNC
 
+    def batch_shape(self) -> BatchShape:
+        live = self._context.live
+        if not live.config.diloco.constant_batch:
+            return self._whole_shape
+        return self._whole_shape.split_for(len(live.revision.replicas), self._parts.divisible_rows)
+
+    def data_slot(self) -> int:
+        slot, owners = self._context.incarnation.slot, self._state.dataloader.owners
+        if owners.has_data(slot):
+            return slot
+        others = [other for other in owners.slots if owners.has_data(other)]
+        return others[slot % len(others)]
+
     def train(self, micro_batch: MicroBatch) -> PassResult:
         slot, number = micro_batch
         if slot not in self._read:
             loader = self._seek(slot)
             with loader.defer_log() as log_calls:
                 self._read[slot] = _SlotStep(self._parts.read(self._callbacks.gate(loader)), log_calls)
-        batches, log_calls = self._read[slot].by_pass[number], self._read[slot].log_calls
-        samples = len(log_calls) // self.shape.passes
+        passes, (by_pass, log_calls) = self.batch_shape().passes, self._read[slot]
+        whole, part = divmod(number, parts := passes // len(by_pass))
+        batches = [_rows_of(batch, part, parts) for batch in by_pass[whole]]
+        samples = len(log_calls) // passes
         for log_sample in log_calls[number * samples : (number + 1) * samples]:
             log_sample()
         labels = sum(int((tensor != IGNORE_INDEX).sum()) for _, tensor in batches) if self._callbacks.counts_data else 0
@@ -122,11 +137,9 @@ class GradientAdapter(LoopAdapter):
     def load_counters(self, counters: Mapping[str, Any]) -> None:
         self._state.load_counters(counters)
 
-    def advance_data(self, progress: torch.Tensor) -> None:
+    def advance_data(self, outer_step: int, progress: torch.Tensor) -> None:
         self._state.load_positions(self._state.dataloader.committed.plus(progress))
-
-    def retire(self, slots: Collection[int]) -> None:
-        self._state.dataloader.retire(slots)
+        self._state.hand_over_shards(outer_step, (), ())
 
     def has_room_for(self, size: int) -> bool:
         # Half of the room is left to the pieces, and to other replicas on this host.
@@ -138,8 +151,7 @@ class GradientAdapter(LoopAdapter):
         if slot not in self._loaders:
             self._loaders[slot] = own.open_stand_in(slot)
         loader = self._loaders[slot]
-        loader.commit(own.committed)
-        loader.restore(own.committed)
+        loader.follow(own)
         loader.set_step(self._state.counters.step)
         return loader
 
@@ -152,3 +164,11 @@ class GradientAdapter(LoopAdapter):
 
     def _expert_counts(self) -> list[torch.Tensor]:
         return [local(module.tokens_per_expert_E.detach()) for module in self._experts]
+
+
+def _rows_of(batch: Batch, part: int, parts: int) -> Batch:
+    """Return one of so many equal parts of a batch's sequences."""
+    inputs, labels = batch
+    if parts == 1:
+        return batch
+    return {name: tensor.chunk(parts)[part] for name, tensor in inputs.items()}, labels.chunk(parts)[part]

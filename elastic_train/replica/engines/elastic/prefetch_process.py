@@ -22,7 +22,6 @@ import torch
 import torch.distributed as dist
 
 from elastic_train import runtime, titan_fixes
-from elastic_train.config import RunConfig
 from elastic_train.config.derived import init_timeout_s
 from elastic_train.device import numa_node_of
 from elastic_train.diloco.common.peers import Peers
@@ -36,7 +35,7 @@ from elastic_train.net.tls import tls_of
 from elastic_train.peer_ckpt.client import PeerClient
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.replica.health.heartbeat import Phase
-from elastic_train.replica.incarnation import Incarnation, schedule_of
+from elastic_train.replica.incarnation import Incarnation
 from elastic_train.replica.memory_files import keeps_memory
 from elastic_train.replica.rank_context import RankContext
 from elastic_train.replica.sync_events import SyncEvents
@@ -91,15 +90,17 @@ class PrefetchProcess:
         os.waitpid(self.pid, 0)
 
 
-def prefetches(config: RunConfig) -> bool:
-    """Return whether a joiner of this run fetches while it builds."""
+def prefetches(incarnation: Incarnation) -> bool:
+    """Return whether an incarnation fetches while it builds, or while its predecessor trains."""
+    config = incarnation.config
+    has_time = incarnation.joining and (incarnation.is_successor or builds_slowly(config))
     # The channels of NCCL need the accelerator.
-    return builds_slowly(config) and keeps_memory(config) and config.peer_ckpt.transport != "process_group"
+    return has_time and keeps_memory(config) and config.peer_ckpt.transport != "process_group"
 
 
 def start_prefetch(incarnation: Incarnation, events: EventWriter) -> PrefetchProcess | None:
     """Start this rank's prefetch, if it has one. Call this under torchrun's variables, before any process group."""
-    if not (incarnation.joining and incarnation.resources.state_files and prefetches(incarnation.config)):
+    if not (incarnation.resources.state_files and prefetches(incarnation)):
         return None
     local_rank = int(os.environ["LOCAL_RANK"])
     node = numa_node_of(torch.device(titan_fixes.DEVICE.type, local_rank))
@@ -178,6 +179,11 @@ def _prefetch(
         incarnation=incarnation.number,
         host=incarnation.host,
     )
+    if incarnation.is_successor:
+        # Its predecessor trains until the state is here, so there is no hurry. But it must not be old by then.
+        built.wait()
+        built = runtime.Event()
+        runtime.Thread(target=_set_after, args=(built, config.peer_ckpt.timeout_s), name="timeout", daemon=True).start()
     Prefetcher(
         SharedMemory(memory_file, node=node),
         replica_group=replica_group,
@@ -188,4 +194,9 @@ def _prefetch(
         moment_lifetime=_MOMENT_INTERVALS * config.diloco.fragments,
         has_second_state=config.diloco.anchor_device != "device" or config.peer_ckpt.snapshots > 1,
         timeout_s=config.peer_ckpt.timeout_s,
-    ).run(schedule_of(incarnation.config, incarnation.resume).diloco_from)
+    ).run(incarnation.make_live_config().schedule.diloco_from, once=incarnation.is_successor)
+
+
+def _set_after(event: runtime.Event, seconds: float) -> None:
+    event.wait(seconds)
+    event.set()

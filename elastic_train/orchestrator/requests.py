@@ -1,0 +1,264 @@
+"""The requests ``scale``, ``set`` and ``checkpoint``. Each is refused at once, or logs one ``request_ended`` later."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from elastic_train.config import ConfigError, EnvironmentProblem
+from elastic_train.config.derived import learning_rate
+from elastic_train.config.engines import engines_text
+from elastic_train.config.length import EPOCHS, STEPS
+from elastic_train.config.live import LATER_INTERVALS, settings_text, with_settings
+from elastic_train.data.owners import uneven_notes
+from elastic_train.events import Record
+from elastic_train.futures import from_storage
+from elastic_train.orchestrator import control_events, visible_devices
+from elastic_train.orchestrator.control_socket import Reply, Request
+from elastic_train.orchestrator.requested_settings import requested_settings
+from elastic_train.orchestrator.run_context import RunContext
+from elastic_train.orchestrator.run_length import Progress, length_of, source_sizes
+from elastic_train.orchestrator.slots import Slots
+from elastic_train.run_state.state import RunState
+
+_POLL_S = 0.1
+_BUSY_S = 5.0
+"""Pause before a checkpoint is asked for again, while the one before is still being written."""
+
+
+class _Outcome(NamedTuple):
+    ok: bool
+    text: str
+    path: str | None = None
+
+
+class _Pending(NamedTuple):
+    name: str
+    poll: Callable[[], _Outcome | None]
+
+
+class Requests:
+    """Checks the requests, makes changes of them, and follows each to its end."""
+
+    def __init__(self, run: RunContext, slots: Slots, run_state: RunState) -> None:
+        self._run = run
+        self._slots = slots
+        self._run_state = run_state
+        self._count = 0
+        self._pending: dict[int, _Pending] = {}
+        self._has_pending = asyncio.Event()
+        self._saves: list[_RequestedSave] = []
+        run.log.subscribe(self._on_event)
+
+    async def answer(self, request: Request) -> Reply:
+        """Begin to carry a request out. The reply has the ``number`` of its events."""
+        try:
+            self._check_live()
+            match request["op"]:
+                case "scale":
+                    return self._scale(request["replicas"])
+                case "set":
+                    return await self._set(request["values"], request["weights"])
+                case _:
+                    return self._checkpoint()
+        except (ConfigError, EnvironmentProblem) as refusal:
+            return {"ok": False, "text": str(refusal)}
+
+    async def keep_following(self) -> None:
+        """Log the end of each request, until it is cancelled."""
+        while await self._has_pending.wait():
+            self._poll()
+            await asyncio.sleep(_POLL_S)
+
+    def finish(self) -> None:
+        """End the requests that are left at the end of the run."""
+        self._poll()
+        for number in list(self._pending):
+            self._end(number, _Outcome(False, "the run has ended before the request was carried out"))
+
+    def _check_live(self) -> None:
+        diloco = self._run.config.diloco
+        if not diloco.traits.uses_registry:
+            engines = engines_text(lambda traits: traits.uses_registry)
+            raise ConfigError(f'a run with diloco.engine = "{diloco.engine}" cannot change: that takes {engines}')
+        if not self._slots.tasks and not self._slots.is_ending:
+            raise EnvironmentProblem("the run has not started its replicas yet: try again in a moment")
+        if self._slots.is_ending:
+            raise EnvironmentProblem("the run is ending, and takes no more changes: make them at a resume")
+
+    def _accept(self, name: str, asked: str, answer: str, poll: Callable[[], _Outcome | None]) -> Reply:
+        self._count += 1
+        self._run.log.emit("control", request=name, number=self._count, text=asked)
+        self._pending[self._count] = _Pending(name, poll)
+        self._has_pending.set()
+        return {"ok": True, "text": answer, "number": self._count}
+
+    def _poll(self) -> None:
+        for number, pending in list(self._pending.items()):
+            if (outcome := pending.poll()) is not None:
+                self._end(number, outcome)
+        if not self._pending:
+            self._has_pending.clear()
+            self._saves.clear()
+
+    def _end(self, number: int, outcome: _Outcome) -> None:
+        self._run.log.emit("request_ended", request=self._pending.pop(number).name, number=number, **outcome._asdict())
+
+    def _on_event(self, record: Record) -> None:
+        for save in self._saves:
+            save.on_event(control_events.control_event(record))
+
+    # -- scale -------------------------------------------------------------------------------------------------------
+
+    def _scale(self, replicas: int) -> Reply:
+        run, slots, asked = self._run, self._slots, f"{replicas} replica{'s' * (replicas != 1)}"
+        if type(replicas) is not int:
+            raise ConfigError(f"the number of replicas must be an integer, not {replicas!r:.80}")
+        self._check_size(replicas)
+        self._poll()
+        for number in [number for number, pending in self._pending.items() if pending.name == "scale"]:
+            self._end(number, _Outcome(False, f"a request for {asked} has replaced the one before"))
+        before, size, change = len(slots.staying), run.changes.wanted.orchestrator.replicas, 0
+
+        def poll() -> _Outcome | None:
+            revision, staying = run.changes.committed.revision, slots.staying
+            is_joining = any(not slot.has_trained or slot.slot not in revision.replicas for slot in staying)
+            if slots.is_changing or is_joining or revision.number < change or slots.is_ending:
+                return None
+            if len(staying) < replicas:
+                return _Outcome(False, f"the run has {len(staying)} of {asked}: the others were given up")
+            return _Outcome(True, f"the run has {asked}")
+
+        lines = [f"the run goes from {before} to {asked}" if before != replicas else f"the run keeps its {asked}"]
+        reply = self._accept("scale", asked, "\n".join([*lines, *self._size_notes(size, replicas)]), poll)
+        change = slots.scale(replicas)
+        return reply
+
+    def _check_size(self, replicas: int) -> None:
+        config = self._run.config
+        orchestrator, ranks = config.orchestrator, config.data_parallel_degree
+        if replicas < (fewest := config.lighthouse.min_replicas):
+            raise ConfigError(f"the run needs lighthouse.min_replicas = {fewest}: to end it, use `elastic-train stop`")
+        if replicas > (most := max(orchestrator.most_replicas, self._slots.wanted)):
+            raise ConfigError(
+                f"the run has room for {most} replicas: for more, stop it and resume with --orchestrator.max_replicas"
+            )
+        if (shards := self._shards()) is not None and replicas * ranks > shards:
+            raise ConfigError(
+                f"the run's data has {shards} shards (training.dataloader.virtual_shards), and each data-parallel rank "
+                f"needs one: that is enough for {shards // ranks} replicas"
+            )
+        if config.scheduler.is_on_this_machine:
+            accelerators = len(visible_devices.find(os.environ).ids)
+            if 0 < accelerators < replicas * orchestrator.procs_per_replica:
+                raise EnvironmentProblem(
+                    f"this machine has {accelerators} GPUs: that is enough for "
+                    f"{accelerators // orchestrator.procs_per_replica} replicas"
+                )
+
+    def _shards(self) -> int | None:
+        """Return the fewest shards of a source; None if more replicas need no more of them."""
+        config, data = self._run.changes.wanted, self._run.data
+        if config.diloco.keeps_batch_after(config.training.steps - 1):
+            return None
+        usual = config.training.dataloader.virtual_shards
+        return usual if data is None else min(source.shards or usual for source in data.training)
+
+    def _size_notes(self, size: int, replicas: int) -> Iterator[str]:
+        """Yield what a user may not expect of going from ``size`` planned replicas to another number."""
+        config, step = self._run.changes.wanted, self._run_state.inner_step
+        if replicas == size:
+            return
+        if (shards := self._shards()) is None:
+            yield "each step keeps its batch, so only the speed changes"
+            return
+        left = config.training.steps - step
+        yield (
+            f"a step then trains {replicas / size:.3g} times the tokens, and the run keeps its {config.training.steps} "
+            f"steps: `elastic-train set --{STEPS} {step + max(1, round(left * size / replicas))}` would keep its tokens"
+        )
+        yield from uneven_notes(shards, replicas * config.data_parallel_degree)
+
+    # -- set ---------------------------------------------------------------------------------------------------------
+
+    async def _set(self, values: dict[str, str], weights: dict[str, str]) -> Reply:
+        run, changes = self._run, self._run.changes
+        settings = requested_settings(changes.wanted, values, weights, self._run_state.inner_step)
+        if EPOCHS in settings:
+            steps = await self._count_steps(settings.pop(EPOCHS), settings)
+            self._check_live()
+            others = {key: text for key, text in values.items() if key.replace("-", "_") != EPOCHS}
+            settings = requested_settings(
+                changes.wanted, others | {STEPS: str(steps)}, weights, self._run_state.inner_step
+            )
+        before, change = changes.wanted, changes.set(settings)
+        named = [key for key in settings if key != LATER_INTERVALS or settings[key]]
+        asked = settings_text(changes.wanted, named)
+
+        def poll() -> _Outcome | None:
+            live = run.changes.committed
+            if live.revision.number < change:
+                return None
+            step = live.schedule.start(live.revision.outer_step)
+            text = f"from step {step + 1} on the run has {settings_text(live.config, named)}"
+            old_lr, new_lr = learning_rate(before, step + 1), learning_rate(live.config, step + 1)
+            if settings.keys() & {"optimizer.lr", STEPS} and old_lr != new_lr:
+                text += f"; that step's learning rate is {new_lr:.3g} instead of {old_lr:.3g}"
+            return _Outcome(True, text)
+
+        return self._accept("set", asked, f"the run takes {asked} at its next sync", poll)
+
+    async def _count_steps(self, epochs: float, settings: dict[str, Any]) -> int:
+        """Return the step by which the run has made so many epochs with its present replicas."""
+        run, run_state = self._run, self._run_state
+        sizes = await from_storage(source_sizes, with_settings(run.config, settings), run.data)
+        is_constant = run.config.diloco.keeps_batch_after(run_state.committed_step)
+        done = Progress(run_state.committed_step, run_state.tokens_in_model)
+        steps = length_of(run.config if is_constant else run.changes.wanted, epochs, sizes, done).steps
+        assert steps is not None
+        return steps
+
+    # -- checkpoint --------------------------------------------------------------------------------------------------
+
+    def _checkpoint(self) -> Reply:
+        self._saves.append(save := _RequestedSave(self._run, self._run.changes.save()))
+        return self._accept("checkpoint", "a checkpoint", "the run writes a checkpoint at its next sync", save.poll)
+
+
+@dataclass
+class _RequestedSave:
+    """Asks for a checkpoint again if its writer dies or is busy, or if the run loses that commit."""
+
+    run: RunContext
+    change: int
+    outer_step: float = math.inf
+    """Of the commit that has first taken the request."""
+    writer: Sequence[int] = ()
+    """Its slot and incarnation, once a commit has taken the last request."""
+    asks_again_at: float = math.inf
+    outcome: _Outcome | None = None
+
+    def on_event(self, event: control_events.ControlEvent | None) -> None:
+        match event:
+            case control_events.RunChanged() if event.revision >= self.change:
+                self.outer_step = min(self.outer_step, event.outer_step)
+                self.writer = event.writer or self.writer
+            case control_events.CheckpointSaved(resumable=True) if event.outer_step >= self.outer_step:
+                text = f"the checkpoint of step {event.inner_step} is in {event.path}"
+                self.outcome = self.outcome or _Outcome(True, text, event.path)
+            case control_events.CheckpointFailed() if event.outer_step >= self.outer_step:
+                self.asks_again_at = self.run.clock.monotonic() + _BUSY_S
+                if event.error is not None:
+                    self.outcome = self.outcome or _Outcome(False, event.error)
+
+    def poll(self) -> _Outcome | None:
+        run = self.run
+        if self.outcome is None and run.changes.committed.revision.number >= self.change and not run.draining:
+            is_lost = not self.writer or run.registry_client.membership.is_dead(*self.writer)
+            if is_lost or run.clock.monotonic() > self.asks_again_at:
+                self.change, self.writer, self.asks_again_at = run.changes.save(), (), math.inf
+        return self.outcome

@@ -1,0 +1,107 @@
+"""The controller's side of a run's changes: it publishes them, and learns from the log which a commit has taken."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import replace
+from typing import Any
+
+from elastic_train.config import RunConfig
+from elastic_train.config.live import REPLICAS, ConfigHistory, Settings, with_settings
+from elastic_train.config.outer_settings import momentum_for
+from elastic_train.diloco.revision import LiveConfig, Revision
+from elastic_train.events import EventLog, Record
+from elastic_train.lighthouse.members import RunChange
+from elastic_train.orchestrator.control_events import RunChanged, control_event
+from elastic_train.replica.checkpoint.storage import Checkpoint
+from elastic_train.replica.incarnation import schedule_of
+
+
+class RunChanges:
+    """All changes that the controller has asked for. None is ever withdrawn: a later one undoes it."""
+
+    def __init__(
+        self,
+        config: RunConfig,
+        history: ConfigHistory,
+        checkpoint: Checkpoint | None,
+        log: EventLog,
+        publish: Callable[[RunChange], None],
+    ) -> None:
+        self._history = history
+        self._log = log
+        self._publish = publish
+        self._changes: list[RunChange] = []
+        self._first = Revision.first(config, history.latest(REPLICAS, None))
+        self._added_in = dict.fromkeys(self._first.replicas, 0)
+        """The slots that have a share of the data or will get one, each with the number of that change."""
+        self.wanted = with_settings(config, self._first.settings)
+        """The config with all changes, also those that no commit has taken yet."""
+        self.committed = LiveConfig(config, schedule_of(config, checkpoint))
+        """As far as the log tells."""
+        self.start = self._begin(checkpoint)
+        """The revision that the present run attempt has begun with."""
+        log.subscribe(self._on_event)
+
+    def add(self, slot: int) -> int:
+        """Give a slot a share of the data, unless it has one. Return the number of the change that does so."""
+        if slot not in self._added_in:
+            size = max(self.wanted.orchestrator.replicas, len(self._added_in) + 1)
+            self._added_in[slot] = self._post(added=(slot,), settings=self._settings_for(size))
+        return self._added_in[slot]
+
+    def shrink(self, slots: Collection[int], size: int) -> int:
+        """Have these slots hand their data over, and plan with at most ``size`` replicas. Return the last number."""
+        removed = tuple(slot for slot in slots if self._added_in.pop(slot, None) is not None)
+        settings = self._settings_for(min(size, self.wanted.orchestrator.replicas))
+        return self._post(removed=removed, settings=settings) if removed or settings else len(self._changes)
+
+    def vacate(self, slot: int) -> None:
+        """Let the others take a slot's data. All its processes must be dead."""
+        self._added_in.pop(slot, None)
+        self._post(vacated=(slot,))
+
+    def set(self, settings: Settings) -> int:
+        """Change settings that were checked. Return the number of that change."""
+        return self._post(settings=settings)
+
+    def save(self) -> int:
+        """Ask for a checkpoint of the next commit. Return the number of that change."""
+        return self._post(saves=True)
+
+    def restart_from(self, checkpoint: Checkpoint) -> None:
+        """Begin a run attempt. It has all changes from its first step on, also those made after the checkpoint."""
+        self.start = self._begin(checkpoint)
+        self.log_start()
+
+    def log_start(self) -> None:
+        """Log the revision that the run attempt begins with, if that differs from the config."""
+        if self.start.number or self.start.settings:
+            self._log.emit("run_changed", **self.committed.event_fields())
+
+    def _begin(self, checkpoint: Checkpoint | None) -> Revision:
+        schedule = schedule_of(config := self.committed.first_config, checkpoint)
+        self.committed = LiveConfig(config, schedule, self._first)
+        if self._changes or self._first.settings:
+            self.committed.take(self._changes, schedule.first, None)
+        return self.committed.revision
+
+    def _settings_for(self, size: int) -> dict[str, Any]:
+        """Return the settings that make ``size`` the planned number of replicas."""
+        if size == self.wanted.orchestrator.replicas:
+            return {}
+        outer = momentum_for(size, self.wanted.diloco.outer_lr)
+        return {REPLICAS: size} | {key: outer[key] for key in self._history.chosen}
+
+    def _post(self, **fields: Any) -> int:
+        change = replace(RunChange(number=len(self._changes) + 1), **fields)
+        self._changes.append(change)
+        self.wanted = with_settings(self.wanted, change.settings)
+        self._publish(change)
+        return change.number
+
+    def _on_event(self, record: Record) -> None:
+        # A joiner may report an old revision that it has got from a slow peer.
+        event, lowest = control_event(record), max(self.start.number + 1, self.committed.revision.number)
+        if isinstance(event, RunChanged) and event.revision >= lowest:
+            self.committed.load(Revision.from_fields(record))

@@ -1,0 +1,83 @@
+"""The next incarnation of a replica that moves. It gets its hosts, its model and a state while the old one trains.
+
+The registry takes a slot's newer incarnation as proof that the older ones are dead. So the successor does not register,
+and the controller reports nothing of it, until the old incarnation has ended. Even its failure waits for that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from typing import Any
+
+from elastic_train.futures import cancel_all
+from elastic_train.orchestrator.actor_group import EmitEvent
+from elastic_train.orchestrator.run_context import RunContext
+from elastic_train.orchestrator.scheduler import Allocation
+from elastic_train.orchestrator.slot_hosts import SlotHosts
+from elastic_train.replica.health.failure import ReplicaFailure
+from elastic_train.replica.incarnation import Incarnation
+
+
+class HostRequest:
+    """Asks the scheduler for a slot's next hosts, ahead of their use."""
+
+    def __init__(self, slot: int, run: RunContext, avoid: Collection[str] = ()) -> None:
+        self.avoid = avoid
+        self.allocating = asyncio.ensure_future(run.scheduler.allocate(f"replica_{slot}", avoid))
+        self._run = run
+
+    @property
+    def allocation(self) -> Allocation | None:
+        """The hosts, once they are granted."""
+        task = self.allocating
+        return task.result() if task.done() and not task.cancelled() and task.exception() is None else None
+
+    async def withdraw(self) -> None:
+        """Stop waiting, and give back what was granted."""
+        await cancel_all([self.allocating])
+        if (allocation := self.allocation) is not None:
+            await self._run.scheduler.release(allocation)
+
+
+class Successor:
+    """Starts an incarnation on hosts of its own, up to where it would be ready or has failed."""
+
+    def __init__(self, hosts: SlotHosts, incarnation: Incarnation, run: RunContext, emit: EmitEvent) -> None:
+        self.hosts = hosts
+        self.incarnation = incarnation
+        self.run_attempt = run.run_attempt
+        self._run = run
+        self._slot_emit = emit
+        self._is_waiting = False
+        self._has_taken_over = asyncio.Event()
+        self._starting = asyncio.ensure_future(self._start())
+
+    @property
+    def is_prepared(self) -> bool:
+        """Whether it can get no further while the old incarnation lives."""
+        return self._is_waiting or self._starting.done()
+
+    async def take_over(self) -> ReplicaFailure | None:
+        """Complete the start, once the old incarnation has ended. It ends as ``ReplicaActorGroup.start`` does."""
+        self._has_taken_over.set()
+        return await self._starting
+
+    async def abandon(self) -> None:
+        """Break the start off. Its actors stay, and may start another incarnation."""
+        await cancel_all([self._starting])
+        self._has_taken_over.set()
+
+    async def _start(self) -> ReplicaFailure | None:
+        actor_group = self.hosts.ensure_actor_group(self.incarnation.number, self._emit)
+        if not self.hosts.has_data and (data := self._run.data) is not None:
+            if (failure := await actor_group.prepare_data(self.incarnation, data)) is not None:
+                return failure
+            self.hosts.has_data = True
+        return await actor_group.start(self.incarnation)
+
+    async def _emit(self, name: str, t: float | None = None, merge_s: float | None = None, /, **fields: Any) -> None:
+        """Hold back the event with which a start ends, and so the report of a failure that would follow it."""
+        self._is_waiting = True
+        await self._has_taken_over.wait()
+        await self._slot_emit(name, t, merge_s, **fields)
