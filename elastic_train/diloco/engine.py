@@ -84,6 +84,8 @@ class Sync:
     """Slots whose parameters are in the new anchor, or that have taken it, in rising order."""
     progress: torch.Tensor | None = None
     """int64 ``[virtual_shards, 7]``: the data that all participants read since the last commit; only if committed."""
+    retired: tuple[int, ...] = ()
+    """Not read: a commit's changes to the run say which replicas are gone. Engines of users may still pass it."""
     overlapping: tuple[int, ...] = ()
     """The participants that have read on during the sync, beyond its ``progress``."""
     tokens: int = 0

@@ -24,7 +24,10 @@ class HostRequest:
 
     def __init__(self, slot: int, run: RunContext, avoid: Collection[str] = ()) -> None:
         self.avoid = avoid
-        self.allocating = asyncio.ensure_future(run.scheduler.allocate(f"replica_{slot}", avoid))
+        name, scheduler = f"replica_{slot}", run.scheduler
+        self.allocating = asyncio.ensure_future(
+            scheduler.allocate_avoiding(name, avoid) if avoid else scheduler.allocate(name)
+        )
         self._run = run
 
     @property

@@ -159,7 +159,10 @@ class BatchScheduler(Scheduler):
     def is_local(self) -> bool:
         return False
 
-    async def allocate(self, name: str, avoid: Collection[str] = ()) -> Allocation:
+    async def allocate(self, name: str) -> Allocation:
+        return await self.allocate_avoiding(name, ())
+
+    async def allocate_avoiding(self, name: str, avoid: Collection[str]) -> Allocation:
         reported: set[str] = set()
 
         def on_failure(failure: BaseException) -> None:

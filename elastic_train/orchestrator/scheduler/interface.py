@@ -84,12 +84,12 @@ class Scheduler(ABC):
         """Whether every replica runs on this machine, as processes that the controller can end by their pids."""
 
     @abstractmethod
-    async def allocate(self, name: str, avoid: Collection[str] = ()) -> Allocation:
-        """Wait for hosts for ``name``. A failed host is used only if no other is free.
+    async def allocate(self, name: str) -> Allocation:
+        """Wait for hosts for ``name``. A failed host is used only if no other is free."""
 
-        Args:
-            avoid: hosts that it must not get, as far as the scheduler can keep to that.
-        """
+    async def allocate_avoiding(self, name: str, avoid: Collection[str]) -> Allocation:
+        """Wait for hosts for ``name`` other than those to ``avoid``. The default cannot keep to that."""
+        return await self.allocate(name)
 
     @abstractmethod
     async def release(self, allocation: Allocation, *, failed: bool = False, within_s: float = 0.0) -> None:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
-
 from monarch.actor import this_host
 
 from elastic_train.orchestrator.scheduler.interface import Allocation, Host, Scheduler
@@ -29,7 +27,7 @@ class LocalScheduler(Scheduler):
     def is_local(self) -> bool:
         return True
 
-    async def allocate(self, name: str, avoid: Collection[str] = ()) -> Allocation:
+    async def allocate(self, name: str) -> Allocation:
         return Allocation(name=name, hosts=(this_machine(self._address),))
 
     async def release(self, allocation: Allocation, *, failed: bool = False, within_s: float = 0.0) -> None:

@@ -118,7 +118,10 @@ class SshScheduler(WorkerScheduler):
                 return allocation
             await self.release(allocation)
 
-    async def _take(self, avoid: Collection[str]) -> tuple[HostShare, ...]:
+    async def _take(self) -> tuple[HostShare, ...]:
+        return await self._take_avoiding(())
+
+    async def _take_avoiding(self, avoid: Collection[str]) -> tuple[HostShare, ...]:
         async with self._hosts_changed:
             while not (shares := self._hosts.take(loop_time(), self._config.orchestrator.hosts_per_replica, avoid)):
                 await self._hosts_changed.wait()
@@ -155,7 +158,7 @@ class ProcessScheduler(WorkerScheduler):
         self._process_count = 0
         self._used_positions: set[int] = set()
 
-    async def _take(self, avoid: Collection[str]) -> tuple[HostShare, ...]:
+    async def _take(self) -> tuple[HostShare, ...]:
         return tuple(self._add_host() for _ in range(self._config.orchestrator.hosts_per_replica))
 
     async def _give_back(self, part: HostShare, *, failed: bool) -> None:

@@ -180,8 +180,12 @@ class WorkerScheduler(Scheduler):
         """Distinguishes this run's files on a host from those of other runs."""
 
     @abstractmethod
-    async def _take(self, avoid: Collection[str]) -> tuple[HostShare, ...]:
+    async def _take(self) -> tuple[HostShare, ...]:
         """Wait for shares of different hosts, for one replica."""
+
+    async def _take_avoiding(self, avoid: Collection[str]) -> tuple[HostShare, ...]:
+        """As ``_take``, but not of the hosts to ``avoid``. The default cannot keep to that."""
+        return await self._take()
 
     @abstractmethod
     async def _give_back(self, part: HostShare, *, failed: bool) -> None:
@@ -207,7 +211,10 @@ class WorkerScheduler(Scheduler):
     def is_local(self) -> bool:
         return False
 
-    async def allocate(self, name: str, avoid: Collection[str] = ()) -> Allocation:
+    async def allocate(self, name: str) -> Allocation:
+        return await self.allocate_avoiding(name, ())
+
+    async def allocate_avoiding(self, name: str, avoid: Collection[str]) -> Allocation:
         def on_failure(failure: BaseException) -> None:
             self._note(f"{name}: no hosts: {failure}")
 
@@ -231,7 +238,7 @@ class WorkerScheduler(Scheduler):
                 await self._give_back(host.share, failed=failed and (host in silent or not silent))
 
     async def _try_allocate(self, name: str, avoid: Collection[str]) -> Allocation:
-        shares = await self._take(avoid)
+        shares = await self._take_avoiding(avoid)
         starts = [asyncio.ensure_future(self._start(share)) for share in shares]
         try:
             return Allocation(name=name, hosts=tuple(await asyncio.gather(*starts)))

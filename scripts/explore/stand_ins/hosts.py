@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NoReturn
@@ -161,7 +161,7 @@ class RemoteScheduler(Scheduler):
     def is_local(self) -> bool:
         return False
 
-    async def allocate(self, name: str, avoid: Collection[str] = ()) -> Allocation:
+    async def allocate(self, name: str) -> Allocation:
         await asyncio.sleep(_ALLOCATION_S * KERNEL.chance.random())
         names = [f"{self._prefix}.{next(self._numbers)}" for _ in range(self._hosts_per_replica)]
         hosts = (Host(name=name, mesh=HostMesh(name), address=name, place=name) for name in names)
