@@ -253,7 +253,9 @@ class OrchestrationManager:
             return
         await self._run.run_attempt.barrier.wait()
         faults = random_faults(
-            settings, replicas=len(self._slots), ranks=self._run.config.orchestrator.procs_per_replica
+            settings,
+            replicas=lambda: [slot.slot for slot in self._slots if not slot.is_removed],
+            ranks=self._run.config.orchestrator.procs_per_replica,
         )
         for after_s, fault in faults:
             await asyncio.sleep(after_s)

@@ -38,8 +38,12 @@ class LRSchedule(LRSchedulersContainer):
 
     def follow(self, config: RunConfig | None, first_lr: float) -> None:
         """Take the rates of a config that has changed, from now on; None: those of the first, with ``first_lr``."""
-        factor = self.first_factor if config is None else lambda step: learning_rate(config, step + 1) / first_lr
+        unit = first_lr or 1.0
+        factor = self.first_factor if config is None else lambda step: learning_rate(config, step + 1) / unit
         for scheduler in self:
+            if not first_lr:
+                # No factor would raise a rate of 0.
+                scheduler.base_lrs = [0.0 if config is None else unit] * len(scheduler.base_lrs)
             scheduler.lr_lambdas = [factor] * len(scheduler.lr_lambdas)
         set_lr_step(self, lr_step(self))
 

@@ -112,7 +112,7 @@ def _injected(config: RunConfig) -> Iterator[SimulatedFailure]:
     orchestrator = config.orchestrator
     t = 0.0
     for after_s, fault in random_faults(
-        config.faults, replicas=orchestrator.replicas, ranks=orchestrator.procs_per_replica
+        config.faults, replicas=lambda: range(orchestrator.replicas), ranks=orchestrator.procs_per_replica
     ):
         t += after_s
         yield SimulatedFailure(t=t, replica=fault.replica, kind=fault.kind, is_injected=True)

@@ -50,7 +50,9 @@ def test_injected_faults_are_those_of_a_real_run():
     faults = FaultsConfig(every_s=20.0, kinds=("kill", "comms"), seed=7)
     simulated = first(10, config(replicas=3, faults=faults), CALM)
     t = 0.0
-    for failure, (after_s, fault) in zip(simulated, random_faults(faults, replicas=3, ranks=1), strict=False):
+    for failure, (after_s, fault) in zip(
+        simulated, random_faults(faults, replicas=lambda: range(3), ranks=1), strict=False
+    ):
         t += after_s
         assert failure == SimulatedFailure(t=t, replica=fault.replica, kind=fault.kind, is_injected=True)
 
