@@ -1,6 +1,7 @@
 """Check from a run's folder that it trained on every sample exactly once.
 
-A resumed run is checked from the checkpoint that it began with, which must still be in place.
+A resumed run is checked from the checkpoint that it began with, which must still be in place. No check assumes
+which replica reads a shard: owners change with the replicas, and with averaged gradients one trains the data of others.
 """
 
 from __future__ import annotations
@@ -67,6 +68,10 @@ class Tokens:
     """From commits, and from catch-ups with peers that had committed the replica's contribution."""
     unlogged: frozenset[Part]
     """Contributions of replicas that died before logging their size."""
+    by_life: Mapping[Life, int]
+    """``logged``, by who trained them."""
+    total: int | None
+    """With the unlogged ones, as the peers counted them; None unless the log has that figure for every commit."""
 
 
 @click.command(context_settings=CONTEXT)
@@ -81,8 +86,8 @@ def check_samples(run_dir: Path, other_run_dir: Path | None) -> int:
       --checkpoint.last_save_model_only false
 
     Of the data that is in its last checkpoint, every sample was drawn, each time with the same tokens; the
-    samples are as many as the tokens of all commits and catch-ups; and a replica that trained to the end has trained
-    on what it drew, no less and no more.
+    samples are as many as the tokens of all commits and catch-ups; the replicas that committed all that they drew
+    have no sample in common; and a replica that trained to the end has trained on what it drew, no less and no more.
 
     Given the folder of another run with the same data (one without kills, say), both are checked, and each sample must
     be the same in both.
@@ -115,7 +120,8 @@ def sample_files(run_dir: Path) -> list[Path]:
 
 def faults(run: SampledRun) -> list[str]:
     """Return one run's problems, a sentence each."""
-    return [*_check_hashes(run), *_check_committed(run), *_check_tokens(run), *_check_finished(run)]
+    checks = (_check_hashes, _check_committed, _check_tokens, _check_repeats, _check_finished)
+    return [fault for check in checks for fault in check(run)]
 
 
 def differences(run: SampledRun, other: SampledRun) -> list[str]:
@@ -142,27 +148,33 @@ def figures(run: SampledRun) -> dict[str, Any]:
 
 def tokens_of(events: Iterable[Record], last: int) -> Tokens:
     """Count the tokens committed up to outer step ``last``, since the run began or was restored."""
-    members: dict[int, set[int]] = {}
-    logged: dict[Part, int] = {}
-    caught_up: dict[Part, int] = {}
+    commits: dict[Part, Record] = {}
+    catch_ups: dict[Part, Record] = {}
     began, reached = 0, dict[int, int]()
     for event in events:
         match event["event"]:
             case "run_restored":
-                members, logged, caught_up, reached = {}, {}, {}, {}
+                commits, catch_ups, reached = {}, {}, {}
                 began = event["outer_step"]
             case "sync_committed" if event["outer_step"] <= last:
-                members.setdefault(event["outer_step"], set()).update(event["participants"])
-                logged[event["outer_step"], event["replica"]] = event["tokens"]
+                commits[event["outer_step"], event["replica"]] = event
             case "caught_up" if event["tokens"]:
                 # The replica contributed to the sync after its last logged one.
-                caught_up[reached.get(event["replica"], began) + 1, event["replica"]] = event["tokens"]
+                catch_ups[reached.get(event["replica"], began) + 1, event["replica"]] = event
         if event["event"] in ("sync_committed", "caught_up", "heal_finished"):
             reached[event["replica"]] = event["outer_step"]
-    unlogged = {(step, slot) for step, slots in members.items() for slot in slots}.difference(logged)
+    parts = {(step, slot) for (step, _), commit in commits.items() for slot in commit["participants"]}
     # Other catch-ups added nothing to the model, because the run had ended.
-    logged |= {part: tokens for part, tokens in caught_up.items() if part in unlogged}
-    return Tokens(logged=logged, unlogged=frozenset(unlogged.difference(logged)))
+    told = {part: event for part, event in catch_ups.items() if part in parts} | commits
+    by_life = Counter[Life]()
+    for event in told.values():
+        by_life[event["replica"], event.get("incarnation", 0)] += event["tokens"]
+    return Tokens(
+        logged={part: event["tokens"] for part, event in told.items()},
+        unlogged=frozenset(parts.difference(told)),
+        by_life=by_life,
+        total=_total_of(commits.values(), began, last),
+    )
 
 
 def read_run(run_dir: Path) -> SampledRun:
@@ -232,6 +244,17 @@ def samples_in(checkpoint: Path, shards: int) -> list[int]:
     return samples + [0] * (shards - len(samples))
 
 
+def _total_of(commits: Iterable[Record], began: int, last: int) -> int | None:
+    """Return the tokens of all participants after outer step ``began`` and up to ``last``; None if some are unknown."""
+    by_step, total = {commit["outer_step"]: commit for commit in commits}, 0
+    while last > began:
+        if (commit := by_step.get(last)) is None or commit.get("all_tokens") is None:
+            return None
+        total += commit["all_tokens"]
+        last -= commit.get("commits", 1)
+    return total if last == began else None
+
+
 def _check_hashes(run: SampledRun) -> Iterator[str]:
     """A sample that is drawn again is the same."""
     first, changed = run.hashes, dict[int, set[int]]()
@@ -267,14 +290,39 @@ def _check_tokens(run: SampledRun) -> Iterator[str]:
             f"the checkpoint of outer step {run.outer_step} holds {stored} tokens, and the commits up to it took in "
             f"{logged}{at_most}"
         )
+    elif tokens.total not in (None, stored):
+        yield (
+            f"the checkpoint of outer step {run.outer_step} holds {stored} tokens, and the participants of the commits "
+            f"up to it counted {tokens.total}"
+        )
+
+
+def _check_repeats(run: SampledRun) -> Iterator[str]:
+    """Check that no sample is in the model twice, as after a shard had two owners.
+
+    The sums would miss that, because both owners advance the shard's position. Of a replica that lost some of its
+    samples, the log does not say which.
+    """
+    by_life, drawn = tokens_of(run.events, run.outer_step).by_life, Counter(map(_life_of, run.draws))
+    lossless = {life for life, count in drawn.items() if by_life.get(life) == count * run.seq_len}
+    trained = Counter((draw["shard"], draw["index"]) for draw in run.draws if _life_of(draw) in lossless)
+    repeated: dict[int, set[int]] = {}
+    for (shard, index), count in trained.items():
+        if count > 1:
+            repeated.setdefault(shard, set()).add(index)
+    yield from _sentences(repeated, "is in the model more than once", "are in the model more than once")
+
+
+def _life_of(record: Record) -> Life:
+    return record["replica"], record["incarnation"]
 
 
 def _check_finished(run: SampledRun) -> Iterator[str]:
     """A replica that trained to the end has trained on what it drew."""
-    drawn = Counter[Life]((draw["replica"], draw["incarnation"]) for draw in run.draws)
+    drawn = Counter(map(_life_of, run.draws))
     for event in run.events:
         if event["event"] == "replica_finished" and "tokens" in event:
-            replica, incarnation = life = event["replica"], event["incarnation"]
+            replica, incarnation = life = _life_of(event)
             if drawn[life] * run.seq_len != event["tokens"]:
                 yield (
                     f"replica {replica} incarnation {incarnation} trained on {event['tokens']} tokens and drew "

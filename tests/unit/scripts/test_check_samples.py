@@ -184,6 +184,42 @@ def test_the_unlogged_tokens_of_a_replica_that_dies_in_a_commit_are_bounded() ->
     assert len(faults(replace(run, committed=[5, 2]))) == 1
 
 
+def test_the_peers_count_of_a_commit_leaves_no_room_for_the_tokens_of_a_dead_replica() -> None:
+    # As with averaged gradients: an event stands for several commits.
+    events = [
+        committed(2, 0, 4) | {"commits": 2, "all_tokens": 60},
+        committed(3, 0, 2) | {"all_tokens": 40},
+    ]
+    run = replace(SOUND, events=events)
+    assert faults(run) == []
+    assert faults(replace(run, committed=[6, 3])) == [
+        "the checkpoint of outer step 3 holds 90 tokens, and the participants of the commits up to it counted 100"
+    ]
+    # Without the first event the total is unknown.
+    assert tokens_of(events[1:], 3).total is None
+
+
+def handed_over(first_of_heir: int) -> SampledRun:
+    """Replica 0 reads two samples of the only shard, and the added replica 1 two more. Replica 2 loses all it drew."""
+    by_replica = {0: (0, 1), 1: (first_of_heir, first_of_heir + 1), 2: (2, 3)}
+    return SampledRun(
+        seq_len=SEQ_LEN,
+        outer_step=2,
+        first=[0],
+        committed=[4],
+        draws=[draw(0, index) | {"replica": slot} for slot, indices in by_replica.items() for index in indices],
+        events=[committed(1, 0, 2, participants=(0,)), committed(2, 1, 2, participants=(1,))],
+    )
+
+
+def test_a_shard_may_change_its_owner() -> None:
+    assert faults(handed_over(2)) == []
+
+
+def test_a_sample_that_two_owners_have_trained_is_reported() -> None:
+    assert faults(handed_over(1)) == ["shard 0: sample 1 is in the model more than once"]
+
+
 def test_a_shorter_run_with_the_same_samples_does_not_differ() -> None:
     other = replace(
         SOUND,
