@@ -6,6 +6,7 @@
 - ``headline``: the held-out loss and what a run trains, in words
 - ``messages``: events and figures as sentences
 - ``data_use``: the epochs of a dataset, or the sources of a mixture, in words
+- ``interval_cost``: what DiLoCo's interval costs, and which one to suggest
 - ``table``: the replicas as a table for a terminal
 - ``live``: the console of a run, and ``watch``
 - ``summary``: the summary at the end of a run

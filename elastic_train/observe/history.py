@@ -114,8 +114,8 @@ class RunHistory:
             self.outer_steps.mark_checkpoint(event["outer_step"])
         elif name == "run_restored":
             self.outer_steps.rewind(event["outer_step"])
-        elif name == "run_started":
-            self._max_steps_per_replica = max(_MIN_STEPS_PER_REPLICA, MAX_STEPS // event["replicas"])
+        elif name in ("run_started", "replica_added"):
+            self._max_steps_per_replica = max(_MIN_STEPS_PER_REPLICA, MAX_STEPS // len(self.run_state.replicas))
         if self.run_state.is_echo:
             return
         text = messages.event_message(event, self.run_state)

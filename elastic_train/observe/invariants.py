@@ -25,11 +25,11 @@ def violations(events: Sequence[Record]) -> dict[str, list[str]]:
 
 
 def anchors_agree(events: Sequence[Record]) -> Iterator[str]:
-    """I1: all commits of an outer step have one anchor, unless the earlier one's replica had failed by the later."""
-    failures = {_key(event): float(event["t"]) for event in reversed(events) if event["event"] == "failure_detected"}
+    """I1: all commits of an outer step have one anchor, unless the earlier one's replica had ended by the later."""
+    ends = {_key(e): float(e["t"]) for e in reversed(events) if e["event"] in ("failure_detected", "replica_removed")}
 
     def is_replaced(earlier: LoggedCommit, later: LoggedCommit) -> bool:
-        return failures.get(IncarnationKey(earlier.replica, earlier.incarnation), math.inf) <= later.t + _CLOCK_SKEW_S
+        return ends.get(IncarnationKey(earlier.replica, earlier.incarnation), math.inf) <= later.t + _CLOCK_SKEW_S
 
     hashes = CommitHashes()
     for event in events:
@@ -153,6 +153,21 @@ def one_evaluates_for_all(events: Sequence[Record]) -> Iterator[str]:
             evaluated[outer_step] = _named(event)
 
 
+def requests_end_once(events: Sequence[Record]) -> Iterator[str]:
+    """A request with a number is carried out or refused once, by the end of the run at the latest."""
+    waiting: dict[int, str] = {}
+    for event in events:
+        match event["event"]:
+            case "run_started":
+                waiting = {}
+            case "control" if "number" in event:
+                waiting[event["number"]] = event["request"]
+            case "request_ended" if waiting.pop(event["number"], None) is None:
+                yield f"request {event['number']} ended twice, or was never made"
+            case "run_finished":
+                yield from (f"request {number} ({request}) never ended" for number, request in waiting.items())
+
+
 def last_commit_is_kept(events: Sequence[Record]) -> Iterator[str]:
     """No restore goes on from below the last commit, unless all its holders were killed before it was written.
 
@@ -226,6 +241,8 @@ class _Holders:
                 self._orphans.add(_key(event))
             case "fault_injected" if event.get("kind") not in _SURVIVED:
                 self._faulted.add(_key(event))
+            case "replica_removed":
+                self._end(_key(event), gracefully=True)
             case "failure_detected":
                 self._end(_key(event), gracefully=event.get("cause") == "preempted" and not event.get("signal"))
 
@@ -261,6 +278,7 @@ _CHECKS = {
     "I7": failures_are_explained,
     "quorum": quorum_ids_rise,
     "evaluation": one_evaluates_for_all,
+    "requests": requests_end_once,
     "last_commit": last_commit_is_kept,
 }
 

@@ -226,7 +226,8 @@ class LiveView:
         with self._lock:
             # Sources get a third of the lines that a tall terminal has to spare.
             sources = max(_SOURCES_SHOWN, (height - _OTHER_LINES) // 3)
-            max_rows = max(1, height - _OTHER_LINES - len(data_use.lines(self.run_state, sources)))
+            varying = len(data_use.lines(self.run_state, sources)) + len(self.run_state.changes.requests)
+            max_rows = max(1, height - _OTHER_LINES - varying)
             is_gone = self.is_abandoned
             now = None if is_gone else self._clock.now() + self.run_state.clock_offset_s
             message_lines = Text("\n".join(self._event_messages)).wrap(self.console, self.console.width)

@@ -6,17 +6,21 @@ project's own terms out of them.
 
 from __future__ import annotations
 
+import json
 import math
 import shlex
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import PurePath
+from typing import Any
 
+from elastic_train.config.mixture import SOURCES
 from elastic_train.event_types import IMPORT_WAIT, LINK_WAIT, PREEMPTED, SUPERVISOR
 from elastic_train.events import Record
 from elastic_train.observe import headline, vocabulary
 from elastic_train.observe.terminal import printable
 from elastic_train.observe.vocabulary import RATE
+from elastic_train.run_state.changes import Change
 from elastic_train.run_state.learning import FenceRecord, Spike, Split
 from elastic_train.run_state.records import Recovery, Wait, is_drain, is_own_state
 from elastic_train.run_state.state import RunState
@@ -66,6 +70,11 @@ _DETAILS = frozenset(
     }
 )
 """Stages on the way, and what the line of a failure or the summary says already."""
+
+_MOVES: Mapping[str, str] = {
+    "host": ", as its host is to be emptied",
+    "time_limit": ", as its job nears its time limit",
+}
 
 _LEVELS: Mapping[str, str] = {
     "restart_in_place": "restarts in place",
@@ -305,6 +314,35 @@ def incidents(run_state: RunState, latest: int) -> list[str]:
     return [printable(line) for line in lines]
 
 
+def change_message(change: Change) -> str:
+    """Describe the settings of a change."""
+    settings = ", ".join(f"{key} = {_value(key, value)}" for key, value in change.settings.items())
+    return printable(f"changed at step {change.inner_step}: {settings}")
+
+
+def _value(key: str, value: Any) -> str:
+    if key == SOURCES and isinstance(value, list) and all(isinstance(source, dict) for source in value):
+        return f"the weights {json.dumps([source.get('weight', 1) for source in value])}"
+    return "none" if value is None else f"{value:g}" if isinstance(value, float) else json.dumps(value)
+
+
+def changes(run_state: RunState, latest: int) -> list[str]:
+    """Describe the `latest` changes of settings, and each earlier one of which a value still holds."""
+    made = run_state.changes.made
+    in_force = {key: index for index, change in enumerate(made) for key in change.settings}.values()
+    return [change_message(change) for k, change in enumerate(made) if k >= len(made) - latest or k in in_force]
+
+
+def requests(run_state: RunState, now: float | None) -> list[str]:
+    """Describe the requests that the run has not carried out yet. `now` is None if it is no longer live."""
+    if now is None or run_state.ended_t is not None:
+        return []
+    return [
+        printable(f"requested, and not done yet: {request.text or request.request}")
+        for request in run_state.changes.requests.values()
+    ]
+
+
 def catch_ups(run_state: RunState) -> list[str]:
     """Say which replicas have missed syncs although they had not failed, in one line or none."""
     if not (counts := run_state.catch_ups):
@@ -339,7 +377,7 @@ def is_detail(event: Record, run_state: RunState) -> bool:
             return event["level"] == "restart_in_place" and not event.get("delay_s")
         case "quorum_changed":
             # Later, a full quorum is the only news of a replica that was left out.
-            return run_state.outer_step == 0 and set(event["participants"]) >= run_state.replicas.keys()
+            return run_state.outer_step == 0 and set(event["participants"]) >= set(run_state.slots)
     return event["event"] in _DETAILS
 
 
@@ -348,6 +386,8 @@ def _since_failure(event: Record, run_state: RunState) -> str | None:
     recovery = run_state.recovery(event["replica"], event.get("incarnation", 0))
     if recovery is None or recovery.is_over_before(event["t"]) or recovery.has_failed_before(event["t"]):
         return None
+    if recovery.is_drain and event["t"] < recovery.t_origin:
+        return f"{seconds(recovery.t_origin - event['t'])} before it left"
     return f"{seconds(event['t'] - recovery.t_origin)} after {'it left' if recovery.is_drain else 'its failure'}"
 
 
@@ -483,10 +523,11 @@ def _first_step(event: Record, run_state: RunState) -> str | None:
 
 
 def _quorum_changed(event: Record, run_state: RunState) -> str:
-    members, replicas = set(event["participants"]), run_state.replicas
-    absent = [slot for slot in replicas if slot not in members]
+    members = set(event["participants"])
+    # The others may meet without a replica that has left before the controller logs its removal.
+    absent = [slot for slot in run_state.slots if slot not in members and slot not in run_state.changes.leaving]
     without = f", without {slots(absent)}" if 0 < len(absent) <= _NAMED else ""
-    return f"{len(members)} of {len(replicas)} replicas take part{without}"
+    return f"{len(members)} of {len(members) + len(absent)} replicas take part{without}"
 
 
 def _fault_injected(event: Record, run_state: RunState) -> str:
@@ -502,7 +543,22 @@ def _control(event: Record, run_state: RunState) -> str:
         event["request"],
         *(f"{name} {event[name]}" for name in ("replica", "rank", "kind") if name in event),
     ]
-    return f"control request: {' '.join(request)}"
+    asked_for = f" ({event['text']})" if event.get("text") and event["request"] != "checkpoint" else ""
+    return f"control request: {' '.join(request)}{asked_for}"
+
+
+def _replica_added(event: Record, run_state: RunState) -> str:
+    return f"replica {event['replica']} is added{' again, as there are other hosts' * (event.get('reason') == 'hosts')}"
+
+
+def _successor_requested(event: Record, run_state: RunState) -> str:
+    reason_text = _MOVES.get(event.get("reason", ""), "")
+    return f"replica {event['replica']} will move{reason_text}, and trains on until its successor is ready"
+
+
+def _successor_started(event: Record, run_state: RunState) -> str:
+    hosts = vocabulary.listed(tuple(event.get("hosts", ())))
+    return f"replica {event['replica']} trains on, and its successor starts on {hosts}"
 
 
 def _sync_retried(event: Record, run_state: RunState) -> str:
@@ -585,6 +641,10 @@ FORMATTERS: Mapping[str, Callable[[Record, RunState], str | None]] = {
     "wait_ended": _wait_ended,
     "restart_scheduled": _restart_scheduled,
     "replica_retired": lambda e, _: f"replica {e['replica']} is given up: {cause(e['cause'])}",
+    "replica_added": _replica_added,
+    "replica_removed": lambda e, _: f"replica {e['replica']} is removed, and gives its hosts back",
+    "successor_requested": _successor_requested,
+    "successor_started": _successor_started,
     "procs_started": _procs_started,
     "standby_ready": _standby_ready,
     "compiled": _compiled,
@@ -611,5 +671,6 @@ FORMATTERS: Mapping[str, Callable[[Record, RunState], str | None]] = {
     "replica_left": lambda e, state: f"replica {e['replica']} has left{_at(_step_of(e, state))}",
     "replica_finished": lambda e, _: f"replica {e['replica']} trained to the end",
     "control": _control,
+    "request_ended": lambda e, _: f"{'' if e['ok'] else 'warning: '}{e['text']}",
     "note": lambda e, _: e["text"],
 }

@@ -17,8 +17,8 @@ from rich.text import Text
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.events import last_events
-from elastic_train.observe import data_use, headline, messages, table, vocabulary
-from elastic_train.observe.summary import INCIDENTS_SHOWN, checkpoint_line, recovery_lines, summary_lines
+from elastic_train.observe import data_use, headline, interval_cost, messages, table, vocabulary
+from elastic_train.observe.summary import CHANGES_SHOWN, INCIDENTS_SHOWN, checkpoint_line, recovery_lines, summary_lines
 from elastic_train.observe.terminal import Output, make_console, printable
 from elastic_train.run_state import lineage
 from elastic_train.run_state.records import CheckpointRecord, ReplicaView
@@ -75,12 +75,13 @@ def show(run_dir: Path, as_json: bool = False, *, console: Console | None = None
 
     lines = [*filter(None, [headline.subject(run_state)]), *table.host_lines(run_state)]
     if run_state.ended_t is not None:
-        say(summary_lines(run_state))
+        say([*summary_lines(run_state), *interval_cost.lines(run_state, is_live=False)])
     else:
         say(table.heading(run_state, now, is_abandoned=is_gone), "bold")
         say([controller_line(controller), *([printable(_written_state_line(run_state))] if is_gone else [])])
         console.print(table.progress(run_state, now))
-        say(table.figures(run_state, now))
+        say([*table.figures(run_state, now), *messages.changes(run_state, CHANGES_SHOWN)])
+        lines += interval_cost.lines(run_state, is_live=now is not None)
         shown = run_state.recoveries[-_RECOVERIES_SHOWN:]
         if len(shown) < len(run_state.recoveries):
             lines.append(f"the last {len(shown)} of {len(run_state.recoveries)} restarts; --json has all of them:")
@@ -157,7 +158,9 @@ def is_abandoned(run_state: RunState, controller: Controller | None) -> bool:
 
 def as_dict(run_state: RunState, controller: Controller | None, now: float | None = None) -> dict[str, Any]:
     """Return the status as plain values. Ongoing durations count up to `now`, else up to the last event."""
-    return present(run_state, controller, now) | past(run_state)
+    cost = interval_cost.interval_cost(run_state)
+    interval = {"interval_cost": None if cost is None else dataclasses.asdict(cost)}
+    return present(run_state, controller, now) | past(run_state) | interval
 
 
 def present(run_state: RunState, controller: Controller | None, now: float | None) -> dict[str, Any]:
@@ -204,6 +207,8 @@ def present(run_state: RunState, controller: Controller | None, now: float | Non
             "replicas": [_replica(view, run_state, now, is_gone) for view in run_state.replicas.values()],
             "waited": {awaited: dataclasses.asdict(waited) for awaited, waited in run_state.waited.items()},
             "retired": run_state.retired,
+            "settings": run_state.changes.settings,
+            "requests": [dataclasses.asdict(request) for request in run_state.changes.requests.values()],
             "went_back_to": run_state.went_back_to,
             "lighthouse_losses": run_state.lighthouse_losses,
             "checkpoint": None if run_state.checkpoint is None else dataclasses.asdict(run_state.checkpoint),
@@ -219,6 +224,7 @@ def _replica(view: ReplicaView, run_state: RunState, now: float | None, is_gone:
         "log": vocabulary.log_of(view),
         "seconds": run_state.buckets(view.slot, now),
         "starting_s": spent["start"],
+        "first_start_s": run_state.first_start_s(view.slot, now),
         "stopped_s": spent["stop"],
         "drained_s": spent[DRAIN],
         "evaluating_s": spent[EVALUATE],
@@ -226,7 +232,7 @@ def _replica(view: ReplicaView, run_state: RunState, now: float | None, is_gone:
 
 
 def past(run_state: RunState, latest: int = 0) -> dict[str, Any]:
-    """Return the failures, faults, validations, fences, spikes and splits: the `latest` of each, or all for 0."""
+    """Return failures, faults, validations, fences, spikes, splits and changes: the `latest` of each, or all for 0."""
     recoveries = run_state.recoveries[-latest:]
     fields: dict[str, Any] = to_json_value(
         {
@@ -236,6 +242,10 @@ def past(run_state: RunState, latest: int = 0) -> dict[str, Any]:
             "fences": [dataclasses.asdict(fence) for fence in run_state.learning.fences[-latest:]],
             "spikes": [dataclasses.asdict(spike) for spike in run_state.learning.spikes[-latest:]],
             "splits": [dataclasses.asdict(split) for split in run_state.learning.splits[-latest:]],
+            "changes": [
+                dataclasses.asdict(change) | {"text": messages.change_message(change)}
+                for change in run_state.changes.made[-latest:]
+            ],
         }
     )
     return fields

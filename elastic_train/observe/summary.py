@@ -17,6 +17,7 @@ from elastic_train.run_state.state import RunState
 # With more recoveries, the first lines of the summary would scroll off the screen.
 _RECOVERIES_SHOWN = 10
 INCIDENTS_SHOWN = 5
+CHANGES_SHOWN = 5
 _NOTABLE_WAIT_S = 1.0
 """A shorter wait at a sync happens without any failure too."""
 
@@ -25,6 +26,7 @@ def summary_lines(run_state: RunState) -> list[str]:
     """Summarize the run, one sentence per line."""
     lines = [
         *_outcome(run_state),
+        *messages.changes(run_state, CHANGES_SHOWN),
         *messages.waited(run_state),
         *messages.catch_ups(run_state),
         *_recoveries(run_state),
@@ -77,6 +79,8 @@ def _skipped_steps(run_state: RunState) -> str:
     has_failed = run_state.recoveries or run_state.learning.fences or earlier.failures or earlier.fences
     if is_short and on_the_way and len(run_state.replicas) > 1 and not has_failed:
         return "; a replica skips steps while it evaluates (validation.freq) or is away"
+    if is_short and not has_failed and any(view.added_t is not None for view in run_state.replicas.values()):
+        return "; the plan counts an added replica while it still starts"
     return ""
 
 
@@ -132,6 +136,8 @@ def _cost(recovery: Recovery, run_state: RunState) -> str:
 def _never_back(recovery: Recovery, run_state: RunState) -> str:
     if recovery.t_failed_again is not None:
         return "it stopped again before its first step"
+    if recovery.is_cancelled:
+        return "it was removed or given up before it was back"
     if recovery.replica in run_state.retired:
         return "it did not come back"
     if run_state.ended_t is None:

@@ -66,7 +66,7 @@ def figures(run_state: RunState, now: float | None, sources: int | None = None) 
         lines[1] = _STARTING if run_state.ended_t is None and not run_state.recoveries else ""
     if run_state.started_t is not None:
         lines.append(f"started {messages.date_and_time(run_state.started_t)}")
-    return [*filter(None, lines), *data_use.lines(run_state, sources)]
+    return [*filter(None, lines), *messages.requests(run_state, now), *data_use.lines(run_state, sources)]
 
 
 def replicas(
@@ -92,7 +92,9 @@ def replicas(
     conditions = {view.slot: vocabulary.condition(view, run_state, is_abandoned=is_abandoned) for view in views}
     shown = views
     if limit is not None and len(views) > limit:
-        troubled_first = sorted(views, key=lambda view: (conditions[view.slot].ink in ("train", "good"), view.slot))
+        troubled_first = sorted(
+            views, key=lambda view: (view.is_removed, conditions[view.slot].ink in ("train", "good"), view.slot)
+        )
         shown = sorted(troubled_first[: max(1, limit)], key=lambda view: view.slot)
     rows = [_cells(view, conditions[view.slot], now) for view in shown]
     names = _fitting([{name: row[name] for name in row if name not in without} for row in rows], width)

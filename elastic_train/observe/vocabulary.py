@@ -69,10 +69,15 @@ _OF_STATE: Mapping[ReplicaState, ReplicaCondition] = {
 
 def condition(view: ReplicaView, run_state: RunState, *, is_abandoned: bool = False) -> ReplicaCondition:
     """Describe a replica. `is_abandoned` says that the run's controller is gone, so the log no longer follows it."""
+    if view.is_removed:
+        return ReplicaCondition("removed", "stop")
     if run_state.is_drained(view.slot) and not is_abandoned:
         return _doing("drain")
     if view.state is ReplicaState.SUCCEEDED and not view.finished:
-        return ReplicaCondition("down at the end", "down")
+        is_too_late = view.added_t is not None and run_state.is_starting(view.slot)
+        return (
+            ReplicaCondition("added too late", "stop") if is_too_late else ReplicaCondition("down at the end", "down")
+        )
     if view.state.is_end:
         return _OF_STATE[view.state]
     if is_abandoned:
@@ -108,11 +113,14 @@ def taking_part(run_state: RunState, *, is_abandoned: bool = False) -> str:
     """Return `2 of 3 replicas take part`; empty before training has begun."""
     if run_state.training_t is None:
         return ""
-    views = run_state.replicas.values()
     if run_state.ended_t is not None or is_abandoned:
         members = () if run_state.quorum is None else run_state.quorum.participants
-        return f"{len(members)} of {len(views)} replicas took part in the last sync" if members else ""
-    return f"{len(members_now(run_state))} of {len(views)} replicas take part"
+        return (
+            f"{len(members)} of {len({*run_state.slots, *members})} replicas took part in the last sync"
+            if members
+            else ""
+        )
+    return f"{len(members_now(run_state))} of {len(run_state.slots)} replicas take part"
 
 
 def members_now(run_state: RunState) -> list[int]:

@@ -5,6 +5,8 @@
 - ``timeline``: where a replica's time goes, and the time left
 - ``learning``: the held-out loss from the start on, fences, splits, and spikes of the loss
 - ``outer_steps``: tokens and losses by outer step, thinned in a long run
+- ``changes``: the settings and the planned tokens of a run that changes while it trains
+- ``sync_times``: what the latest syncs took, and the steps that failures lost
 - ``commit_hashes``: the commits of one outer step that differ
 - ``run_log``: reading a run folder's log, from a saved state on
 - ``log_cache``: the files of those saved states

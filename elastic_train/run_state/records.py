@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, Self
 from elastic_train.event_types import ASKED_TO_LEAVE, PREEMPTED, SUPERVISOR
 from elastic_train.events import Record
 from elastic_train.lifecycle import ReplicaState
-from elastic_train.run_state.timeline import DRAIN, EVALUATE, Timeline
+from elastic_train.run_state.timeline import ABSENT, ADDED, DRAIN, EVALUATE, Timeline
 
 _BUCKET_OF_STATE: Mapping[ReplicaState, str] = {
     ReplicaState.PENDING: "down",
@@ -227,6 +227,10 @@ class ReplicaView:
     """Its ongoing waits for something external."""
     finished: bool = False
     """Whether it trained to the end. The state is also SUCCEEDED if the others finished without it."""
+    added_t: float | None = None
+    """When the run last gained it; None if it has been there from the start."""
+    is_removed: bool = False
+    """Whether the run has shrunk by it. Its state is then STOPPED."""
 
     def after_step(self, record: Record, ranks: int) -> ReplicaView:
         """Return the view with the figures of a record of metrics.jsonl."""
@@ -286,14 +290,19 @@ class SlotRecord:
     """Since when its state has been STOPPED."""
     before_training: Mapping[str, float] = field(default_factory=dict)
     """Its seconds by activity when the run's training began."""
+    is_new: bool = False
+    """Whether it was added, and has not committed since."""
 
     @property
     def bucket(self) -> str:
         """The bucket that its time currently goes into."""
         state = self.view.state
         is_left_behind = state is ReplicaState.SUCCEEDED and not self.view.finished
-        if self.timeline.is_in(DRAIN) and (is_left_behind or (_BUCKET_OF_STATE[state] == "down" and not state.is_end)):
-            return DRAIN
+        if self.view.is_removed:
+            return ABSENT
+        if is_left_behind or (_BUCKET_OF_STATE[state] == "down" and not state.is_end):
+            for planned in filter(self.timeline.is_in, (DRAIN, ADDED)):
+                return planned
         if is_left_behind and self.timeline.is_in("down"):
             return "down"
         joining_in_training = self.trains and state is ReplicaState.JOINING
@@ -301,24 +310,43 @@ class SlotRecord:
         return "wait" if bucket == "train" and self.waiting else bucket
 
     def activities(self, now: float) -> dict[str, float]:
-        """Return its seconds by bucket, with the first start ("start") and a stop ("stop") apart from downtime."""
+        """Return its seconds by bucket, with its starts ("start") and a stop ("stop") apart from downtime."""
         buckets, starting_s = self.timeline.totals(now), self.timeline.starting_s(now)
         down_s = max(0.0, buckets["down"] - starting_s)
         stopped_s = 0.0 if self.stopped_t is None else min(down_s, max(0.0, now - self.stopped_t))
-        return {"start": starting_s, **buckets, "down": down_s - stopped_s, "stop": stopped_s}
+        return {"start": starting_s + buckets.pop(ADDED, 0.0), **buckets, "down": down_s - stopped_s, "stop": stopped_s}
 
     def renew(self, incarnation: int) -> None:
         """Forget the figures of the incarnation before."""
         view = self.view
         self.view = ReplicaView(
-            slot=view.slot, incarnation=incarnation, state=view.state, hosts=view.hosts, last_sync=view.last_sync
+            slot=view.slot,
+            incarnation=incarnation,
+            state=view.state,
+            hosts=view.hosts,
+            last_sync=view.last_sync,
+            added_t=view.added_t,
+            is_removed=view.is_removed,
         )
         self.retry_s = 0.0
         self.trains = False
 
+    def on_added(self, t: float) -> None:
+        """Apply a replica_added event."""
+        self.view = ReplicaView(slot=self.view.slot, incarnation=self.view.incarnation, added_t=t)
+        self.is_new, self.trains, self.stopped_t, self.fault = True, False, None, None
+        self.timeline.switch(t, ADDED)
+
+    def on_removed(self, t: float) -> None:
+        """Apply a replica_removed event. Its figures go, as they would stay in means and alerts for ever."""
+        self.renew(self.view.incarnation)
+        self.view = replace(self.view, state=ReplicaState.STOPPED, hosts=(), is_removed=True)
+        self.stopped_t = None
+        self.timeline.switch(t, ABSENT)
+
     def on_committed(self, sync: SyncRecord) -> None:
         """Apply a commit of the current incarnation."""
-        last_sync = self.view.last_sync
+        last_sync, self.is_new = self.view.last_sync, False
         if self.fault is not None and last_sync is not None and last_sync.t > self.fault.t:
             # Two commits later, the incarnation has survived the fault. A later failure has another cause.
             self.fault = None
@@ -459,6 +487,8 @@ class Recovery:
     t_first_step: float | None = None
     t_failed_again: float | None = None
     """When it failed or was drained before its first step. The replica's next recovery tells which."""
+    is_cancelled: bool = False
+    """Whether the replica was removed before its first step, or given up and added anew."""
     bytes: int | None = None
     heal_s: float | None = None
     join_outer_step: int | None = None
@@ -548,14 +578,14 @@ class RecoveryTracker:
 
     def update(self, key: IncarnationKey, **changes: Any) -> None:
         recovery = self.by_key.get(key)
-        if recovery is not None:
+        if recovery is not None and not recovery.is_cancelled:
             self.by_key[key] = replace(recovery, **changes)
 
     def hand_over(self, replica: int, incarnation: int) -> None:
         """Pass an unfinished recovery to `incarnation`, which replaces a recovering one that did not fail."""
         before, after = IncarnationKey(replica, incarnation - 1), IncarnationKey(replica, incarnation)
         recovery = self.by_key.get(before)
-        if recovery is None or recovery.t_first_step is not None or after in self.by_key:
+        if recovery is None or recovery.t_first_step is not None or recovery.is_cancelled or after in self.by_key:
             return
         del self.by_key[before]
         self.by_key[after] = replace(recovery, incarnation=incarnation)
@@ -566,6 +596,13 @@ class RecoveryTracker:
     def retire(self, replica: int) -> None:
         """Stop charging waits to a replica that was given up."""
         self._absent = {key for key in self._absent if key.replica != replica}
+
+    def cancel(self, replica: int) -> None:
+        """End a replica's unfinished recovery. If it is added again days later, that start is no part of it."""
+        self.retire(replica)
+        for key, recovery in self.by_key.items():
+            if key.replica == replica and recovery.t_first_step is None and recovery.t_failed_again is None:
+                self.update(key, is_cancelled=True)
 
     def rewind(self, outer_step: int) -> None:
         """Forget the waits after `outer_step`, which a restore has superseded."""

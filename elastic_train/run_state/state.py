@@ -11,8 +11,10 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Self
 
+from elastic_train.config.live import LATER_INTERVALS, SYNC_EVERY
 from elastic_train.events import Record
 from elastic_train.lifecycle import ReplicaState
+from elastic_train.run_state.changes import ChangeTracker
 from elastic_train.run_state.learning import Learning, LearningHistory, Subject
 from elastic_train.run_state.outer_steps import OuterSteps, TrainingLoss
 from elastic_train.run_state.records import (
@@ -35,7 +37,8 @@ from elastic_train.run_state.records import (
     number,
     shares_of,
 )
-from elastic_train.run_state.timeline import DRAIN, Progress, Stretch, Timeline, in_buckets
+from elastic_train.run_state.sync_times import LostSteps, SyncTimes
+from elastic_train.run_state.timeline import ABSENT, ADDED, DRAIN, Progress, Stretch, Timeline, in_buckets
 
 
 class RunState:
@@ -97,15 +100,32 @@ class RunState:
         self._waits = WaitTracker()
         self.outer_steps = OuterSteps()
         self.learning = Learning(self.outer_steps)
-        self._step_tokens: int | None = None
+        self.changes = ChangeTracker()
+        self.sync_times = SyncTimes()
+        self._new_slots = 0
         self._first_loss = MeanAtStep(sign=-1)
         self._last_loss = MeanAtStep(sign=+1)
         self._final_loss: float | None = None
 
     @property
     def replicas(self) -> dict[int, ReplicaView]:
-        """By slot, in the order of the slots."""
+        """By slot, in the order of the slots; also those that were removed."""
         return {slot: self._slots[slot].view for slot in sorted(self._slots)}
+
+    @property
+    def slots(self) -> list[int]:
+        """The replicas that the run has now, whether they train or not."""
+        return [slot for slot, view in self.replicas.items() if not view.is_removed]
+
+    @property
+    def first_replicas(self) -> int:
+        """How many replicas this log began with."""
+        return len(self._slots) - self._new_slots
+
+    @property
+    def is_resized(self) -> bool:
+        """Whether a replica was added or removed."""
+        return any(slot.view.is_removed or slot.view.added_t is not None for slot in self._slots.values())
 
     @property
     def recoveries(self) -> list[Recovery]:
@@ -177,9 +197,7 @@ class RunState:
 
     def tokens_planned_until(self, step: int) -> int | None:
         """Return the part of `tokens_planned` up to a step of this log; None if unknown."""
-        if self.tokens_planned is None or self._step_tokens is None or self.steps is None:
-            return None
-        return self.tokens_planned - self._step_tokens * (self.steps - step)
+        return self.changes.tokens_until(step)
 
     def tokens_until(self, outer_step: int) -> int:
         """Return the part of `tokens_committed` up to an outer step."""
@@ -187,23 +205,29 @@ class RunState:
 
     def recovery(self, replica: int, incarnation: int) -> Recovery | None:
         """Return the recovery in which `incarnation` of `replica` replaced a failed one, if any."""
-        return self._recoveries.by_key.get(IncarnationKey(replica, incarnation))
+        recovery = self._recoveries.by_key.get(IncarnationKey(replica, incarnation))
+        return None if recovery is None or recovery.is_cancelled else recovery
 
     def wall_s(self, now: float | None = None) -> float:
         """Return the seconds from the first event to the run's end, else to the later of `now` and the last event."""
         return 0.0 if self.started_t is None else self._until(now) - self.started_t
 
     def buckets(self, replica: int, now: float | None = None) -> dict[str, float]:
-        """Return one replica's seconds by bucket; they add up to `wall_s(now)`."""
+        """Return one replica's seconds by bucket; they add up to the part of `wall_s(now)` that it was in the run."""
         return in_buckets(self._slots[replica].timeline.totals(self._until(now)))
 
     def activities(self, replica: int, now: float | None = None) -> dict[str, float]:
-        """Return `buckets`, with its first start, a stop and the activities of `PART_OF` kept apart."""
+        """Return `buckets`, with its starts, a stop and the activities of `PART_OF` kept apart."""
         return self._slots[replica].activities(self._until(now))
 
     def is_starting(self, replica: int) -> bool:
-        """Return whether the replica is still in its first start, and has not failed."""
-        return self._slots[replica].timeline.is_starting
+        """Return whether the replica is still in its first start or in that after it was added, and has not failed."""
+        timeline = self._slots[replica].timeline
+        return timeline.is_starting or timeline.is_in(ADDED)
+
+    def first_start_s(self, replica: int, now: float | None = None) -> float:
+        """Return how long it took to start with the run. Its lane has that time as "down"."""
+        return self._slots[replica].timeline.starting_s(self._until(now))
 
     def is_drained(self, replica: int) -> bool:
         """Return whether the replica has left after a drain, and is not up again."""
@@ -214,7 +238,7 @@ class RunState:
         return {} if self.training_t is None else shares_of(self._slots.values(), self._until(now))
 
     def lane(self, replica: int, now: float | None = None) -> list[Stretch]:
-        """Return one replica's timeline, with the activities of `PART_OF` kept apart."""
+        """Return one replica's timeline, with `ADDED`, `ABSENT` and the activities of `PART_OF` kept apart."""
         return self._slots[replica].timeline.stretches(self._until(now))
 
     def efficiency(self, now: float | None = None) -> float | None:
@@ -261,7 +285,7 @@ class RunState:
             self._first_loss.add(step, loss)
             if not is_superseded:
                 self._last_loss.add(step, loss)
-        if is_current:
+        if is_current and (slot.view.added_t is None or record["t"] >= slot.view.added_t):
             slot.view = slot.view.after_step(record, self.procs_per_replica)
         self._note_progress(record["t"])
 
@@ -280,7 +304,10 @@ class RunState:
         self.tokens_before = event.get("tokens_before", 0)
         # Older logs lack the field. Its value follows from the plan, unless the run was resumed.
         is_even = self.tokens_planned and self.steps and "tokens_before" not in event
-        self._step_tokens = event.get("step_tokens", event["tokens"] // event["steps"] if is_even else None)
+        step_tokens = event.get("step_tokens", event["tokens"] // event["steps"] if is_even else None)
+        self.changes = ChangeTracker(event["replicas"])
+        if self.tokens_planned is not None and step_tokens is not None and self.steps is not None:
+            self.changes.plan(self.steps, self.tokens_planned, step_tokens)
         self.learning.subject = Subject.of(event)
         for replica in range(event["replicas"]):
             self._ensure_slot(replica)
@@ -315,6 +342,51 @@ class RunState:
         if outer_step < self.outer_step:
             self.went_back_to.append(inner_step)
         self._syncs_lost_t = 0.0
+
+    def _on_run_changed(self, t: float, event: Record) -> None:
+        if self.changes.is_outdated(event):
+            return
+        if not event["revision"] and self.training_t is None:
+            # A resumed run of averaged gradients may begin with other replicas than those of its batch in run_started.
+            self._slots = {slot: self._ensure_slot(slot) for slot in event["replicas"]}
+        before = self.changes.settings
+        self.changes.on_changed(t, event)
+        self.steps = event["steps"]
+        if (planned := self.changes.tokens_until(event["inner_step"])) is not None:
+            self.tokens_planned = planned + event["tokens_to_come"]
+        if any(before.get(key) != event["settings"].get(key) for key in (SYNC_EVERY, LATER_INTERVALS)):
+            self._forget_pace()
+
+    def _on_control(self, t: float, event: Record) -> None:
+        self.changes.on_control(t, event)
+
+    def _on_request_ended(self, t: float, event: Record) -> None:
+        self.changes.requests.pop(event["number"], None)
+
+    def _on_replica_added(self, t: float, event: Record) -> None:
+        is_unknown = event["replica"] not in self._slots
+        slot = self._ensure_slot(event["replica"])
+        if is_unknown:
+            self._new_slots += 1
+            slot.timeline.switch(self.started_t or 0.0, ABSENT)
+        self._forget_failure(slot.view.slot)
+        slot.on_added(t)
+
+    def _on_replica_removed(self, t: float, event: Record) -> None:
+        slot, _ = self._enter_incarnation(event)
+        self._forget_failure(slot.view.slot)
+        self._waits.end_all(slot, t)
+        slot.on_removed(t)
+        self._forget_pace()
+
+    def _forget_failure(self, replica: int) -> None:
+        self.retired.pop(replica, None)
+        self._recoveries.cancel(replica)
+
+    def _forget_pace(self) -> None:
+        """Measure steps and syncs anew, as they take another time from now on."""
+        self._progress = Progress()
+        self.sync_times.recent.clear()
 
     def _on_syncs_lost(self, t: float, event: Record) -> None:
         self._syncs_lost_t = t
@@ -380,6 +452,9 @@ class RunState:
         self.outer_steps.commit(sync, event)
         if not is_current:
             return
+        if slot.is_new:
+            self._forget_pace()
+        self.sync_times.add(slot.view.last_sync, sync)
         slot.on_committed(sync)
         self._recoveries.charge_wait(slot.view, sync, sync.wait_s + slot.retry_s, self.outer_step)
         slot.retry_s = 0.0
@@ -395,7 +470,7 @@ class RunState:
 
     def _on_wait_started(self, t: float, event: Record) -> None:
         slot, is_current = self._enter_incarnation(event)
-        has_failed = (slot.view.slot, slot.view.incarnation + 1) in self._recoveries.by_key
+        has_failed = self.recovery(slot.view.slot, slot.view.incarnation + 1) is not None
         self.is_echo = not is_current or self._waits.start(slot, t, event, has_failed=has_failed)
 
     def _on_wait_ended(self, t: float, event: Record) -> None:
@@ -406,8 +481,9 @@ class RunState:
         slot, is_current = self._enter_incarnation(event)
         self.outer_steps.add(event["outer_step"], event.get("tokens", 0))
         # A joiner catches up as part of its recovery. A replica that starts from a checkpoint does not join.
-        recovery = self._recoveries.by_key.get(self._key(event))
-        if recovery is None or recovery.is_over_before(t) or recovery.t_detected < self._restored_t:
+        recovery = self.recovery(*self._key(event))
+        is_recovered = recovery is None or recovery.is_over_before(t) or recovery.t_detected < self._restored_t
+        if is_recovered and not slot.is_new:
             self.catch_ups[slot.view.slot] = self.catch_ups.get(slot.view.slot, 0) + 1
         if is_current:
             slot.view = replace(slot.view, outer_step=event["outer_step"])
@@ -434,6 +510,8 @@ class RunState:
         if is_current:
             self._waits.end_all(slot, t)
             slot.on_failed(t, t_fault, DRAIN if is_drain(event) else "down")
+            if slot.trains and "step" in event and not is_drain(event):
+                self.sync_times.lost.append(LostSteps(self.committed_step, max(0, event["step"] - self.committed_step)))
         self._recoveries.begin(event, IncarnationKey(slot.view.slot, failed), t=t, t_fault=t_fault, fault=fault)
 
     def _on_restart_scheduled(self, t: float, event: Record) -> None:
@@ -532,14 +610,14 @@ class RunState:
         return self._slots[replica]
 
     def _enter_incarnation(self, record: Record) -> tuple[SlotRecord, bool]:
-        """Move the record's slot on to its incarnation. Return the slot, and whether that incarnation is the newest."""
+        """Move the record's slot on to its incarnation. Return the slot, and whether that incarnation is current."""
         slot = self._ensure_slot(record["replica"])
         newest = slot.view.incarnation
         incarnation = record.get("incarnation", newest)
         if incarnation > newest:
             self._waits.end_all(slot, self._last_t)
             slot.renew(incarnation)
-        return slot, incarnation >= newest
+        return slot, incarnation >= newest and not slot.view.is_removed
 
     def _advance_step(self, event: Record) -> tuple[SlotRecord, bool]:
         slot, is_current = self._enter_incarnation(event)

@@ -21,7 +21,11 @@ EVALUATE, DRAIN = "evaluate", "drain"
 PART_OF = {EVALUATE: "wait", DRAIN: "down"}
 """A timeline keeps evaluations apart, and the restart after a drain. For programs they are part of these buckets."""
 
-AWAY = ("down", "heal", DRAIN)
+ADDED, ABSENT = "added", "absent"
+"""The start of a replica that the run has gained, which is part of "down". And the time in which a replica is not part
+of the run: lanes have it, so that they cover the whole run, but no sum counts it."""
+
+AWAY = ("down", "heal", DRAIN, ADDED, ABSENT)
 """These always show in a lane, however short they were."""
 
 _PACE_STEPS = 100
@@ -85,6 +89,7 @@ class Timeline:
         self._advance(t)
         if bucket != self._bucket:
             self._bucket = bucket
+            self._seconds.setdefault(bucket, 0.0)
             self._movable = 0.0
             self.end_start(t)
 
@@ -113,9 +118,10 @@ class Timeline:
             self._carve(self._kept, seconds, bucket)
 
     def totals(self, now: float) -> dict[str, float]:
-        """Return the seconds by bucket until `now`."""
+        """Return the seconds by bucket until `now`, without those of `ABSENT`."""
         totals = dict(self._seconds)
         totals[self._bucket] += max(0.0, now - self._cursor)
+        totals.pop(ABSENT, None)
         return totals
 
     def stretches(self, now: float) -> list[Stretch]:
@@ -199,7 +205,7 @@ def in_cells(stretches: Sequence[Stretch], origin: float, width: float, first: i
 
 def bucket_of(activity: str) -> str:
     """Return the name under which programs find an activity."""
-    return PART_OF.get(activity, activity)
+    return "down" if activity in (ADDED, ABSENT) else PART_OF.get(activity, activity)
 
 
 def in_buckets(spent: Mapping[str, float]) -> dict[str, float]:
@@ -258,6 +264,12 @@ class Progress:
         return max(0, steps - last_step) * (max(now, last_t) - t) / (last_step - step)
 
 
+class _Successor(NamedTuple):
+    incarnation: int
+    t: float
+    offset: float
+
+
 class SteadyTime:
     """Shifts the times of a log so that they continue where a clock was set back.
 
@@ -268,6 +280,8 @@ class SteadyTime:
     def __init__(self) -> None:
         self._offsets = [0.0]
         self._latest: dict[str, float] = {}
+        self._successors: dict[int | None, _Successor] = {}
+        """By slot, until their first step. Their early events are logged late, with any clock."""
 
     def shift(self, record: dict[str, Any], stream: str) -> dict[str, Any]:
         """Return the next record of `stream`. If its `t` is shifted, `clock_t` has the time that was logged."""
@@ -275,9 +289,17 @@ class SteadyTime:
         latest = self._latest.get(stream, t)
         index = bisect_left(self._offsets, latest - SET_BACK_S - t)
         offset = self._offsets[index] if index < len(self._offsets) else math.inf
-        if offset and t + offset > latest + SET_BACK_S:
+        slot, incarnation = record.get("replica"), record.get("incarnation", 0)
+        successor = self._successors.get(slot)
+        if successor is not None and successor.incarnation == incarnation and t >= successor.t - SET_BACK_S:
+            offset = successor.offset
+        elif offset and t + offset > latest + SET_BACK_S:
             offset = latest - t
             if len(self._offsets) < _OFFSETS_KEPT:
                 self._offsets.insert(index, offset)
+        if record.get("event") == "successor_started":
+            self._successors[slot] = _Successor(incarnation + 1, t, offset)
+        elif successor is not None and record.get("event") == "first_step":
+            del self._successors[slot]
         self._latest[stream] = max(latest, t + offset)
         return {**record, "t": t + offset, "clock_t": t} if offset else record

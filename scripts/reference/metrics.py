@@ -39,9 +39,11 @@ ROUTES = {
     "GET /api/history": "everything that the page draws; `observe/dashboard/page_state.py` describes its fields",
     "GET /api/window": "lanes and curves in more detail, for a part of the run in seconds: `?since=600&until=660`",
     "GET /api/live": "the history as server-sent events: `whole` at first, then `news` with what has changed",
-    "GET /api/control": "the ranks, kinds and points that a fault may have",
+    "GET /api/control": "the ranks, kinds and points that a fault may have, and the `values` and `weights` in force",
     "POST /api/control": '`ok` and `text`, for `{"op": "drain", "replica": 0}` or `{"op": "inject", "replica": 0, '
-    '"rank": 0, "kind": "kill", "point": "step"}`; 409 if the run refuses, 503 if it is not live',
+    '"rank": 0, "kind": "kill", "point": "step"}`; 409 if the run refuses, 503 if it is not live. `{"op": "scale", '
+    '"replicas": 6}`, `{"op": "set", "values": {"diloco.sync_every": "50"}, "weights": {}}` and `{"op": "checkpoint"}` '
+    "also get the `number` of the event `request_ended` that tells their outcome",
 }
 
 STATUS_FIELDS = {
@@ -55,8 +57,12 @@ STATUS_FIELDS = {
     "`wait` includes `evaluating_share`",
     "efficiency": "the share of inner steps with the start included",
     "sources": "of each dataset: `name`, `tokens`, `share`, `epochs`, `planned_epochs` and `held_out_*`",
-    "replicas": "of each: `state` as in the log, `condition` in the console's words, `seconds` by bucket, and its own "
-    "`tokens_per_s`, committed or not",
+    "replicas": "of each, also of one that `is_removed`: `state` as in the log, `condition` in the console's words, "
+    "`seconds` by bucket while it was part of the run, and its own `tokens_per_s`, committed or not",
+    "settings": "by key, the present values of all that were changed in this run folder; `changes` says when",
+    "requests": "the requests `scale`, `set` and `checkpoint` that have not ended",
+    "interval_cost": "[what DiLoCo's interval costs](operations.md#the-cost-of-the-interval): `sync_every`, `step_s`, "
+    "`sync_s`, `sync_share`, `wait_share`, `lost_steps_per_failure` and `suggested_sync_every`; null until it is known",
     "subject": "model, data and starting weights",
     "fences": "the times that a replica was excluded from the average",
     "spikes": "the spikes of the loss in all replicas together",

@@ -21,6 +21,7 @@ from scripts.testbed.chromium import NoChromium, chromium
 from tests.support import walkthrough
 from tests.support.control_server import Controller
 from tests.support.skipping import skip_outside_ci
+from tests.support.views import folder_of
 
 PATIENCE_MS = 60_000
 
@@ -104,6 +105,48 @@ def test_the_page_follows_the_log_and_its_buttons_send_requests(page: Page, run:
     assert run.requests == [
         {"op": "inject", "replica": 1, "rank": 0, "kind": "hang", "point": "step"},
         {"op": "drain", "replica": 2},
+    ]
+
+
+@pytest.mark.slow
+def test_the_page_follows_a_run_that_changes_and_can_change_it(page: Page, run: Run, run_dir: Path) -> None:
+    expect.set_options(timeout=PATIENCE_MS)
+    for name in ("events.jsonl", "metrics.jsonl"):
+        (run_dir / name).unlink()
+    sources = "".join(f'[[training.sources]]\ndataset = "hub/{name}"\n' for name in ("web", "code"))
+    (run_dir / "config.toml").write_text(f"[training]\nsteps = 100\n{sources}")
+    early = walkthrough.resized_events(upto=9.0)
+    folder_of(run_dir, early)
+    with dashboard(run_dir) as address:
+        page.goto(address)
+        expect(page.locator("#changes")).to_contain_text("not done yet: 3 replicas")
+        folder_of(run_dir, walkthrough.resized_events(upto=55.0)[len(early) :])
+        expect(page.locator("#changes li").last).to_have_text(re.compile("Changed at step 80: .*training.steps = 120"))
+        expect(page.locator("#replicas td.state")).to_have_text(["training", "training", "removed"])
+        expect(page.locator("#figures")).to_contain_text("2 of 2 replicas")
+        expect(page.locator("#lanes")).to_have_attribute("aria-label", re.compile("all train"))
+        assert (colours(page, ink="down"), colours(page, ink="stop")) == (0, 0)
+
+        page.get_by_role("button", name="Scale…").click()
+        expect(page.get_by_label("Number of replicas")).to_have_value("2")
+        page.get_by_role("button", name="Cancel").click()
+        page.get_by_role("button", name="Scale…").click()
+        page.get_by_label("Number of replicas").fill("6")
+        page.keyboard.press("Enter")
+        expect(page.locator("#reply")).to_have_text("scale it is")
+        page.get_by_role("button", name="Set…").click()
+        expect(page.get_by_label("training.steps")).to_have_attribute("placeholder", "120")
+        page.get_by_label("optimizer.lr").fill(" 1e-4")
+        page.get_by_label("weight of hub/code").fill("0.3")
+        page.get_by_role("button", name="Set", exact=True).click()
+        expect(page.locator("#reply")).to_have_text("set it is")
+        page.get_by_role("button", name="Checkpoint").click()
+        page.get_by_role("button", name="Write").click()
+        expect(page.locator("#reply")).to_have_text("checkpoint it is")
+    assert run.requests == [
+        {"op": "scale", "replicas": 6},
+        {"op": "set", "values": {"optimizer.lr": "1e-4"}, "weights": {"hub/code": "0.3"}},
+        {"op": "checkpoint"},
     ]
 
 

@@ -53,6 +53,8 @@ SHOWN_FIELDS: dict[str, dict[str, Any]] = {
     "validated": {"outer_step": 1, "inner_step": 20, "loss": None},
     "fault_injected": {"kind": "kill", "point": "step"},
     "control": {"request": "inject", "rank": 0, "kind": "kill"},
+    "request_ended": {"request": "scale", "number": 1, "ok": False, "text": "t"},
+    "successor_started": {"hosts": ["node-9"]},
     "data_repeats": {"source": "web"},
     "note": {"text": "t"},
 }
@@ -191,6 +193,60 @@ def resumed_events() -> list[Record]:
         sync(8.0, 0, 3, [0], 0.0) | {"loss": 5.5},
         event(10.0, "validated", 0, outer_step=3, inner_step=60, loss=5.0, duration_s=2.0),
     ]
+
+
+def changed(after: float, revision: int, step: int, replicas: int, steps: int = 100, **fields: Any) -> Record:
+    """A change that replica 0 logs, of a run in which each replica trains 5 tokens a step."""
+    plan = {"steps": steps, "step_tokens": 5 * replicas, "tokens_to_come": 5 * replicas * (steps - step)}
+    state = {"replicas": list(range(replicas)), "leaving": [], "settings": {"orchestrator.replicas": replicas}}
+    at = {"revision": revision, "outer_step": step // 20, "inner_step": step}
+    return event(after, "run_changed", 0, **at | plan | state | fields)
+
+
+def resized_events(upto: float = float("inf")) -> list[Record]:
+    """Another run, in which nothing fails. It syncs every 20 steps, which take 10 s, and ends at step 120.
+
+    It grows from 2 to 3 replicas at step 20, and shrinks to 1 at step 60. At step 80 it gets replica 1 again, and 20
+    more steps.
+    """
+
+    def starts(after: float, replica: int, incarnation: int, step: int) -> list[Record]:
+        at = {"outer_step": step // 20, "inner_step": step}
+        return [
+            event(after, "replica_added", replica, incarnation - 1 if incarnation else 0, reason="scale"),
+            event(after, "allocation_granted", replica, incarnation, hosts=[f"node-{replica}"]),
+            *states(after, replica, incarnation, *["STOPPED"] * incarnation, "PENDING", "STARTING"),
+            event(after + 1, "procs_started", replica, incarnation, pids=[300 + replica]),
+            *states(after + 3, replica, incarnation, "STARTING", "JOINING", "HEALING"),
+            event(after + 4, "heal_finished", replica, incarnation, donors=[0], outer_step=step // 20),
+            event(after + 4, "joined", replica, incarnation, **at),
+            *states(after + 4, replica, incarnation, "HEALING", "RUNNING"),
+            event(after + 4, "first_step", replica, incarnation, inner_step=step + 1),
+        ]
+
+    def asks(after: float, number: int, request: str, text: str) -> list[Record]:
+        ended = event(10 * (after // 10) + 12, "request_ended", request=request, number=number, ok=True, text="done")
+        return [event(after, "control", request=request, number=number, text=text), ended]
+
+    members = {1: [0, 1], 2: [0, 1, 2], 3: [0, 1, 2], 4: [0], 5: [0, 1], 6: [0, 1]}
+    longer = {"orchestrator.replicas": 2, "training.steps": 120}
+    log = [event(0.0, "run_started", replicas=2, steps=100, tokens=1000, step_tokens=10, name="resized")]
+    log += [record for r in (0, 1) for record in states(2.0, r, 0, "JOINING", "RUNNING")]
+    for k, slots in members.items():
+        log.append(event(10 * k + 1.9, "quorum_changed", 0, quorum_id=k, participants=slots))
+        log += [sync(10 * k + 2, r, k, slots, 0.0, incarnation=int(r == 1 and k > 4)) for r in slots]
+    log += [changed(12.0, 1, 20, 3), *asks(8.0, 1, "scale", "3 replicas"), *starts(12.0, 2, 0, 20)]
+    log += [changed(32.0, 2, 60, 1, leaving=[1, 2]), *asks(28.0, 2, "scale", "1 replica")]
+    for r in (1, 2):
+        log.append(event(32.0, "replica_left", r, inner_step=60, outer_step=3))
+        log += [event(32.0, "replica_removed", r), *states(32.0, r, 0, "RUNNING", "STOPPED")]
+    log += [changed(42.0, 4, 80, 2, 120, settings=longer), *starts(42.0, 1, 1, 80)]
+    log += [*asks(37.0, 3, "scale", "2 replicas"), *asks(38.0, 4, "set", "training.steps = 120")]
+    for r in (0, 1):
+        log += [event(62.0, "replica_finished", r, r), *states(62.0, r, r, "RUNNING", "SUCCEEDED")]
+    log.append(event(62.0, "run_finished", status="succeeded", inner_step=120, outer_step=6))
+    ordered = sorted((record for record in log if record["t"] <= START + upto), key=lambda record: record["t"])
+    return [record | {"seq": seq} for seq, record in enumerate(ordered)]
 
 
 def data_read(after: float, outer_step: int, **sources: tuple[int, float, float | None]) -> Record:

@@ -21,8 +21,11 @@ from aiohttp import web
 from prometheus_client.exposition import choose_encoder
 
 from elastic_train.clock import Clock, SystemClock
-from elastic_train.config import EnvironmentProblem
+from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.fault_spec import KINDS, POINTS
+from elastic_train.config.keys import value_of, value_text
+from elastic_train.config.live import LIVE_KEYS
+from elastic_train.config.mixture import SOURCES, source_names
 from elastic_train.futures import from_storage
 from elastic_train.observe import palette, vocabulary
 from elastic_train.observe.dashboard.access import Access
@@ -48,8 +51,11 @@ _STATIC = Path(__file__).parent / "static"
 _REQUESTS: Mapping[str, Mapping[str, type]] = {
     "inject": {"replica": int, "rank": int, "kind": str, "point": str},
     "drain": {"replica": int},
+    "scale": {"replicas": int},
+    "set": {"values": dict, "weights": dict},
+    "checkpoint": {},
 }
-"""The control requests that the page may send, with their fields."""
+"""The control requests that the page may send, with their fields. A dict has texts, as typed on the command line."""
 
 _HEADERS = {
     "Content-Security-Policy": "default-src 'self'; img-src 'self' data:; frame-ancestors 'none'; base-uri 'none'",
@@ -172,7 +178,7 @@ class Dashboard:
                 web.get("/api/history", self._get_history),
                 web.get("/api/window", self._get_window),
                 web.get("/api/live", self._stream_updates),
-                web.get("/api/control", self._get_fault_options),
+                web.get("/api/control", self._get_options),
                 web.post("/api/control", self._forward_control),
                 web.static("/static", _STATIC),
             ]
@@ -225,12 +231,14 @@ class Dashboard:
             self._subscribers.leave(messages)
         return response
 
-    async def _get_fault_options(self, request: web.Request) -> web.StreamResponse:
-        """Check the caller's token and return the options for injecting a fault."""
+    async def _get_options(self, request: web.Request) -> web.StreamResponse:
+        """Check the caller's token and return the options for injecting a fault, and what `set` can change."""
         if not self._access.allows(request.headers.get("Authorization", "")):
             return _refused(401, _NEEDS_TOKEN)
         ranks = range(self._page_state.history.run_state.procs_per_replica)
-        return web.json_response({"rank": list(ranks), "kind": KINDS, "point": POINTS})
+        return web.json_response(
+            {"rank": list(ranks), "kind": KINDS, "point": POINTS, **_live_values(self._page_state.config)}
+        )
 
     async def _forward_control(self, request: web.Request) -> web.StreamResponse:
         if not self._access.allows(request.headers.get("Authorization", "")):
@@ -280,6 +288,16 @@ async def _add_headers(_: web.Request, response: web.StreamResponse) -> None:
         response.headers.setdefault(name, value)
 
 
+def _live_values(config: RunConfig | None) -> dict[str, dict[str, str]]:
+    """Return the fields of a request `set`, with the values that are in force. One that is unknown is empty."""
+    values = {key: config and value_of(config, key) for key in LIVE_KEYS if key != SOURCES}
+    sources = () if config is None else zip(source_names(config), config.training.sources, strict=False)
+    return {
+        "values": {key: "" if value is None else value_text(value) for key, value in values.items()},
+        "weights": {name: f"{source.weight:g}" for name, source in sources},
+    }
+
+
 def _refused(status: int, text: str) -> web.Response:
     return web.json_response({"ok": False, "text": text}, status=status)
 
@@ -292,6 +310,8 @@ def _validate_request(body: Any) -> dict[str, Any]:
     for name, kind in fields.items():
         if type(body.get(name)) is not kind:
             raise ValueError(f"{body['op']} takes {name}, of type {kind.__name__}")
+        if kind is dict and not all(isinstance(value, str) for value in body[name].values()):
+            raise ValueError(f"{body['op']} takes each of its {name} as a string")
     return {"op": body["op"], **{name: body[name] for name in fields}}
 
 

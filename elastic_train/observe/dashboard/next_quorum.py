@@ -93,8 +93,8 @@ def _averages_gradients(history: RunHistory, config: RunConfig | None) -> bool:
 def _next_sync(history: RunHistory, config: RunConfig | None) -> int | None:
     if config is None or _averages_gradients(history, config):
         return None
-    interval = max(1, config.diloco.sync_every // config.diloco.fragments)
-    return min(history.run_state.committed_step + interval, config.training.steps)
+    step = history.run_state.committed_step
+    return min(step + max(1, config.diloco.sync_every_at(step) // config.diloco.fragments), config.training.steps)
 
 
 def _status(
@@ -102,14 +102,14 @@ def _status(
 ) -> QuorumStatus:
     slot, quorum = view.slot, history.run_state.quorum
     if view.state.is_end:
-        text = "trained to the end" if view.finished else "no longer takes part"
+        text = "trained to the end" if view.finished else "was removed" if view.is_removed else "no longer takes part"
         return QuorumStatus(replica=slot, part="ended", text=text)
     if view.state in _AWAY:
         stretches = history.run_state.lane(slot)
         since = stretches[-1].start if stretches else history.run_state.started_t or 0.0
         silent_s = 0.0 if config is None else config.known_death_ms / 1000
         is_missed = now is not None and now - since < silent_s and quorum is not None and slot in quorum.participants
-        is_missed = is_missed and not history.run_state.is_drained(slot)
+        is_missed = is_missed and not (history.run_state.is_drained(slot) or history.run_state.is_starting(slot))
         is_first_start = view.state is ReplicaState.STARTING and history.run_state.is_starting(slot)
         doing = "is starting" if is_first_start else _AWAY[view.state]
         text = f"waits for {messages.awaited_words(view.waits[0].what)}" if view.waits else doing
@@ -117,7 +117,7 @@ def _status(
     if cut_off := next((wait for wait in view.waits if wait.what == LINK_WAIT), None):
         return QuorumStatus(replica=slot, part="away", text=f"sits out: {cut_off.reason}", since=cut_off.since)
     if view.state is ReplicaState.JOINING:
-        if view.step and view.incarnation:
+        if view.step and (view.incarnation or view.added_t is not None):
             return QuorumStatus(replica=slot, part="joins", text=f"trains at step {view.step}, and joins")
         return QuorumStatus(replica=slot, part="away", text="is ready, and waits for the start")
     leaves = ", and leaves then" if view.state is ReplicaState.DRAINING else ""

@@ -8,10 +8,12 @@ Times are seconds from ``start``, which is in unix seconds. A message has these 
 - ``run``, ``failures``, ``next_quorum``, ``sentences``, ``start``, ``wall_s``, ``lives``: the present, in every message
 - ``drains``: how many of ``failures`` were drains, in every message too
 - ``clock_shifts``: [unix time, seconds] wherever the clock was set back
-- ``recoveries``, ``faults``, ``validations``, ``fences``, ``spikes``, ``splits``: the latest ``SHOWN``, after a change
+- ``recoveries``, ``faults``, ``validations``, ``fences``, ``spikes``, ``splits``, ``changes``: the latest ``SHOWN``,
+  whenever one is new
 - ``learning``: ``held_out`` and ``training``, as points of [inner step, tokens, loss] over all resumes
 - ``happenings``: new events, as sentences
-- ``lanes``: by replica, ``pieces`` of [index in ``BUCKETS``, end]; ``evaluating`` and ``drained`` index some of them
+- ``lanes``: by replica, ``pieces`` of [index in ``BUCKETS``, end]. ``evaluating``, ``drained`` and ``added``
+  index some of them; so does ``absent``, for those in which the replica was not part of the run
 - ``loss``, ``tps``, ``grad_norm``, ``lr``, ``memory_bytes``: ``rows`` of [time, replica 0, replica 1, ...]
 - ``syncs``: ``rows`` of the time and ``COMMIT_COLUMNS``
 - ``active``: ``rows`` of the time and the number of replicas that take part from then on
@@ -28,6 +30,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from elastic_train.clock import Clock
+from elastic_train.config import RunConfig
 from elastic_train.observe import data_use, headline, messages
 from elastic_train.observe.commits import Commit
 from elastic_train.observe.dashboard.next_quorum import next_quorum
@@ -36,7 +39,7 @@ from elastic_train.observe.history import RunHistory, active
 from elastic_train.observe.logged_steps import FIGURES, LoggedStep
 from elastic_train.observe.status import Controller, as_dict, live_time, past, present, read_controller
 from elastic_train.run_state import lineage
-from elastic_train.run_state.timeline import BUCKETS, DRAIN, EVALUATE, bucket_of
+from elastic_train.run_state.timeline import ABSENT, ADDED, BUCKETS, DRAIN, EVALUATE, bucket_of
 from elastic_train.storage.line_file import to_json_value
 
 Message = dict[str, Any]
@@ -47,6 +50,8 @@ COMMIT_COLUMNS = ("loss", "participants", "wait_s", "reduce_s", "bytes", "tokens
 
 _LAST_PIECE_S = 0.001
 _INCIDENTS_SHOWN = 3
+_CHANGES_SHOWN = 3
+_INDEXED = {"evaluating": EVALUATE, "drained": DRAIN, "added": ADDED, "absent": ABSENT}
 
 SHOWN = 300
 """How many of the latest failures, faults and event messages a page gets at once."""
@@ -61,8 +66,7 @@ class PageState:
         """Increases with every change."""
         self._run_dir = run_dir
         self._clock = clock
-        self.config = lineage.config_in(run_dir)
-        """None if the folder has none that can be read."""
+        self._first_config = lineage.config_in(run_dir)
         self._controller: Controller | None = None
         self._curves = {name: Series() for name in FIGURES}
         self._syncs = Series()
@@ -91,6 +95,11 @@ class PageState:
             lineage.complete(run_state)
 
     @property
+    def config(self) -> RunConfig | None:
+        """The config that is in force; None if the folder has none that can be read."""
+        return None if self._first_config is None else self.history.run_state.changes.applied_to(self._first_config)
+
+    @property
     def now(self) -> float | None:
         """The current unix time; None if the run has ended or its controller is gone."""
         return live_time(self.history.run_state, self._controller, self._clock)
@@ -109,7 +118,7 @@ class PageState:
         learning = run_state.learning
         evaluated = (len(learning.validations), run_state.validation)
         incidents = (len(learning.fences), len(learning.splits), run_state.lighthouse_losses, *learning.spikes)
-        events = (tuple(run_state.recoveries), len(run_state.faults), evaluated, incidents)
+        events = (tuple(run_state.recoveries), len(run_state.faults), evaluated, incidents, *run_state.changes.made)
         if events != self._past:
             self._past = events
             message |= past(run_state, SHOWN)
@@ -191,6 +200,7 @@ class PageState:
                 "tokens": messages.tokens_trained(run_state),
                 "epochs": data_use.epochs(run_state),
                 "sources": data_use.rows(run_state),
+                "changes": [*messages.changes(run_state, _CHANGES_SHOWN), *messages.requests(run_state, now)],
                 "incidents": messages.incidents(run_state, _INCIDENTS_SHOWN),
             },
         }
@@ -251,12 +261,14 @@ def _lanes(lanes: Mapping[int, LaneUpdate]) -> Message:
 
 
 def _lane(lane: LaneUpdate) -> Message:
-    """Programs know only the buckets, so further lists point to the pieces of evaluations and drains."""
+    """Programs know only the buckets, so further lists point to the pieces of other activities."""
     return {
         "since": lane.since,
         "pieces": [(BUCKETS.index(bucket_of(activity)), end) for activity, end in lane.pieces],
-        "evaluating": [index for index, (activity, _) in enumerate(lane.pieces) if activity == EVALUATE],
-        "drained": [index for index, (activity, _) in enumerate(lane.pieces) if activity == DRAIN],
+        **{
+            name: [index for index, piece in enumerate(lane.pieces) if piece.activity == activity]
+            for name, activity in _INDEXED.items()
+        },
     }
 
 

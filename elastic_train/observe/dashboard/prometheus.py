@@ -119,6 +119,7 @@ class RunCollector(Collector):
             "Share of the replicas' time that went into inner steps, the start included",
             run_state.efficiency(now),
         )
+        yield _gauge("replicas", "Replicas that the run has now, whether they train or not", len(run_state.slots))
         members = None if run_state.quorum is None else len(run_state.quorum.participants)
         yield _gauge("quorum_members", "Replicas in the last quorum", members)
 
@@ -142,10 +143,12 @@ class RunCollector(Collector):
             "Committed inner steps that no checkpoint has",
             0 if latest is None else latest.inner_step - saved_step,
         )
-        interval = None
-        if config is not None and config.checkpoint.enable:
+        sync_every = interval = None
+        if config is not None:
+            sync_every = config.diloco.sync_every_at(run_state.committed_step)
             # Only an outer step can be saved.
-            interval = max(config.checkpoint.interval, config.diloco.sync_every)
+            interval = max(config.checkpoint.interval, sync_every) if config.checkpoint.enable else None
+        yield _gauge("sync_interval_steps", "The value of diloco.sync_every that is in force", sync_every)
         yield _gauge(
             "checkpoint_interval_steps", "Planned inner steps between two checkpoints, with checkpoint.enable", interval
         )
@@ -161,6 +164,8 @@ class RunCollector(Collector):
         yield _gauges("replica_evaluating_seconds", "The evaluations' part of the bucket wait", ["replica"], waited)
         retired = {(slot,): slot in run_state.retired for slot in views}
         yield _gauges("replica_retired", "1 if the replica was given up", ["replica"], retired)
+        removed = {(slot,): view.is_removed for slot, view in views.items()}
+        yield _gauges("replica_removed", "1 if the run has shrunk by it; its state is STOPPED", ["replica"], removed)
         for name, (text, figure) in _FIGURES.items():
             by_slot = {(slot,): figure(view) for slot, view in views.items()}
             yield _gauges(f"replica_{name}", text, ["replica"], by_slot)

@@ -55,7 +55,7 @@ class Figures:
     buckets: Mapping[str, float]
     """Where the time of all replicas went, in seconds."""
     starting_s: float
-    """The part of the replicas' downtime that was their first start."""
+    """The part of the replicas' downtime that was their first start, or that after they were added."""
     unaccounted_s: float
     """By how much the times of a replica fail to add up to wall_s, at worst."""
     participants_mean: float | None
@@ -145,10 +145,10 @@ def training_span(history: RunHistory, now: float | None = None) -> TimeSpan:
 def participation(history: RunHistory, now: float | None = None) -> dict[int, float]:
     """Return the share of the time for each number of active replicas, until the last sync.
 
-    The time starts when all replicas were first active, or with the first step if they never were.
+    The time starts when all that the run began with were first active, or with the first step if they never were.
     """
     counts, span = active(history, now), training_span(history, now)
-    full = next((t for t, count in counts if count == len(history.run_state.replicas)), span.start)
+    full = next((t for t, count in counts if count >= history.run_state.first_replicas), span.start)
     return shares_of_time(counts, TimeSpan(full, span.end))
 
 

@@ -34,6 +34,7 @@ from elastic_train.storage.line_file import to_json_value
 _NO_TRAINING = ("job", "faults", "metrics", "checkpoint", "dashboard")
 _DIFFERENCES_SHOWN = 20
 _INCIDENTS_SHOWN = 10
+_CHANGES_SHOWN = 10
 _NONE = "-"
 
 # A larger difference is a bug in the log or its reader, not a rounding error.
@@ -72,7 +73,8 @@ def comparison_rows(runs: Sequence[Run]) -> list[Row]:
 
 def tiles(runs: Sequence[Run]) -> list[Tile]:
     """Return the headline figures of the first run."""
-    figures, replicas = runs[0].figures, len(runs[0].history.run_state.replicas)
+    figures, run_state = runs[0].figures, runs[0].history.run_state
+    replicas = "up to " * run_state.is_resized + messages.replica_count(len(run_state.replicas))
     reference = next((run.figures for run in runs[1:] if run.is_reference), None)
 
     def tile(name: str, value: Callable[[Figures], str], *, compared: bool = True) -> Tile:
@@ -88,10 +90,7 @@ def tiles(runs: Sequence[Run]) -> list[Tile]:
         tile("training loss, mean of the last interval", lambda f: _number(f.loss, ".4f")),
         tile(RATE, lambda f: _number(f.tokens_per_s, ",.0f")),
         tile("efficiency since training began", lambda f: _number(f.shares.get("train"), ".1%")),
-        tile(
-            f"of {messages.replica_count(replicas)} took part, on average",
-            lambda f: _number(f.participants_mean, ".2f"),
-        ),
+        tile(f"of {replicas} took part, on average", lambda f: _number(f.participants_mean, ".2f")),
     ]
     if figures.recovered.median_s is not None:
         back = tile(
@@ -116,10 +115,10 @@ def _held_out(figures: Figures, name: str, form: str = ".4f") -> str:
 
 
 def setup(run: Run) -> str:
-    """Describe the replicas and the sync interval, as far as the run folder has them."""
+    """Describe the replicas and the sync interval at the start, as far as the run folder has them."""
     run_state, settings = run.history.run_state, run.settings
     processes = f"{run_state.procs_per_replica} {'process' if run_state.procs_per_replica == 1 else 'processes'}"
-    parts = [f"{messages.replica_count(len(run_state.replicas))} of {processes}"]
+    parts = [f"{messages.replica_count(run_state.first_replicas)} of {processes}"]
     if "diloco" in settings:
         diloco = settings["diloco"]
         averaging = f"a sync every {diloco.get('sync_every')} steps"
@@ -127,7 +126,7 @@ def setup(run: Run) -> str:
             last = diloco.get("gradient_steps")
             averaging = "gradients averaged " + (f"up to step {last}, then {averaging}" if last else "at every step")
         parts.append(averaging)
-    return ", ".join(parts)
+    return "At first " * bool(run_state.changes.made) + ", ".join(parts)
 
 
 def facts(run: Run) -> str:
@@ -140,7 +139,8 @@ def facts(run: Run) -> str:
         parts.append(f"training began after {messages.seconds(run_state.training_t - run.start)}")
     parts += [messages.tokens_trained(run_state), data_use.epochs(run_state)]
     if "lr" in run.settings.get("optimizer", {}):
-        parts.append(f"peak learning rate {run.settings['optimizer']['lr']}")
+        at_first = " at first" * ("optimizer.lr" in run_state.changes.settings)
+        parts.append(f"peak learning rate {run.settings['optimizer']['lr']}{at_first}")
     return "; ".join(filter(None, parts))
 
 
@@ -273,6 +273,7 @@ def render(runs: Sequence[Run], pictures: Mapping[str, Picture], made_at: float)
         sources=data_use.rows(run_state),
         incidents=messages.incidents(run_state, _INCIDENTS_SHOWN),
         facts=facts(run),
+        changes=messages.changes(run_state, _CHANGES_SHOWN),
         replicas=[_replica(slot, run) for slot in run_state.replicas],
         tiles=tiles(runs),
         setup=setup(run),

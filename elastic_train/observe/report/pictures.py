@@ -34,7 +34,7 @@ from elastic_train.observe.report.style import (
 from elastic_train.observe.vocabulary import ACTIVITIES, PHASES, RATE
 from elastic_train.run_state.learning import LossPoint
 from elastic_train.run_state.records import Recovery
-from elastic_train.run_state.timeline import AWAY, ReplicaCount, Stretch, in_cells
+from elastic_train.run_state.timeline import ABSENT, ADDED, AWAY, ReplicaCount, Stretch, in_cells
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -302,12 +302,23 @@ def draw_losses(by_step: Axes, by_time: Axes | None, runs: Sequence[Run]) -> Non
         entries.append(Line2D([], [], color=light("muted"), lw=1.4, ls=":", label="before it was resumed"))
     if any(run.history.run_state.validations for run in runs):
         entries.append(Line2D([], [], color=light("muted"), lw=0.8, marker="o", ms=3.5, label="held-out loss"))
+    entries += _mark_changes(by_step, [change.inner_step for change in runs[0].history.run_state.changes.made])
     by_step.set(xlabel="step", ylabel="loss")
     by_step.xaxis.set_major_formatter("{x:,.0f}")
     by_step.xaxis.set_major_locator(MaxNLocator(nbins=5, integer=True, steps=[1, 2, 5, 10]))
     if by_time is not None:
         by_time.set(xlabel=f"{unit.name} since training began")
     draw_legend(by_step, entries)
+
+
+def _mark_changes(axes: Axes, places: Sequence[float]) -> list[Line2D]:
+    """Draw a line at each of the latest changes of settings. Return their entry for the legend, if there are any."""
+    look: dict[str, Any] = {"color": light("muted"), "lw": 0.9, "ls": "--", "label": "a change"}
+    return [axes.axvline(place, **look) for place in places[-_FAILURES_RULED:]][:1]
+
+
+def _changed_at(run: Run, unit: TimeUnit) -> list[float]:
+    return [(change.t - run.start) / unit.seconds for change in run.history.run_state.changes.made]
 
 
 class _Curve(NamedTuple):
@@ -359,7 +370,8 @@ def draw_participants(axes: Axes, run: Run) -> None:
     axes.set(xlabel=f"{unit.name} since the start", ylabel="replicas", xlim=(0, times[-1] or 1), ylim=(0, total * 1.02))
     axes.yaxis.set_major_locator(MaxNLocator(integer=True, nbins=5))
     curve_entry = Line2D([], [], color=colour, lw=2, label="replicas that take part")
-    draw_legend(axes, [curve_entry, marks] if failures else [curve_entry], gap=0.17)
+    entries = [curve_entry, marks] if failures else [curve_entry]
+    draw_legend(axes, [*entries, *_mark_changes(axes, _changed_at(run, unit))], gap=0.17)
 
 
 def failed_at(run: Run) -> list[float]:
@@ -382,15 +394,18 @@ def _draw_lanes(axes: Axes, run: Run) -> None:
     for row, slot in enumerate(slots):
         stretches = run.history.run_state.lane(slot, run.now)
         spent = run.history.run_state.activities(slot, run.now)
-        begun, stopped = run.start + spent["start"], run.end - spent["stop"]
-        bars["start"].append(_Bar(row, 0.0, spent["start"]))
+        start_s = run.history.run_state.first_start_s(slot, run.now)
+        begun, stopped = run.start + start_s, run.end - spent["stop"]
+        bars["start"].append(_Bar(row, 0.0, start_s))
         bars["stop"].append(_Bar(row, stopped - run.start, spent["stop"]))
         between = [
             Stretch(stretch.bucket, max(begun, stretch.start), min(stopped, stretch.end)) for stretch in stretches
         ]
         later = [stretch for stretch in between if stretch.seconds > _ROUNDING_S]
         for stretch in lane(later, run.start, run.end):
-            bars[stretch.bucket].append(_Bar(row, stretch.start - run.start, stretch.seconds))
+            if stretch.bucket != ABSENT:
+                activity = "start" if stretch.bucket == ADDED else stretch.bucket
+                bars[activity].append(_Bar(row, stretch.start - run.start, stretch.seconds))
     many = sum(len(bucket_bars) for bucket_bars in bars.values()) > _BARS_KEPT
     half = (0.72 if len(slots) <= 32 else 0.86) / 2
     for bucket, bucket_bars in bars.items():
@@ -407,6 +422,7 @@ def _draw_lanes(axes: Axes, run: Run) -> None:
         xlim=(0, run.figures.wall_s / unit.seconds or 1),
         ylim=(len(slots) - 0.5, -0.5),
     )
+    _mark_changes(axes, _changed_at(run, unit))
     draw_legend(axes, _buckets())
 
 

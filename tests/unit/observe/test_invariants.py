@@ -14,7 +14,7 @@ Check = Callable[[Sequence[Record]], Iterator[str]]
 
 
 def test_sound_run_violates_no_invariant() -> None:
-    names = ("I1", "I3", "I4", "I6", "I7", "quorum", "evaluation", "last_commit")
+    names = ("I1", "I3", "I4", "I6", "I7", "quorum", "evaluation", "requests", "last_commit")
     assert invariants.violations(events()) == {name: [] for name in names}
 
 

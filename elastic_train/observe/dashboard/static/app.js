@@ -53,6 +53,7 @@ function update() {
   if (messages.some(({ message }) => message.recoveries || message.learning)) drawRecoveries(model, showsAll);
   if (messages.some(({ message }) => message.learning)) learning.draw();
   drawReplicas(model, control.acts);
+  control.draw(model);
   redraw();
   zoom();
   // uPlot draws in a microtask of its own, which comes before this one.

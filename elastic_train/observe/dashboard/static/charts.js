@@ -207,6 +207,7 @@ class Chart {
       series: [{}, ...series],
       bands: this.#lines[0]?.isBand ? [{ series: [1, 2], fill: `${colour("curve-0")}40` }] : [],
       hooks: {
+        draw: [(plot) => markChanges(plot.ctx, model, (t) => plot.valToPos(t, "x", true), plot.bbox.top, plot.bbox.top + plot.bbox.height, colour("muted"), plot.bbox.left)],
         setSelect: [
           (plot) => {
             if (plot.select.width > 6) range.choose(plot.posToVal(plot.select.left, "x"), plot.posToVal(plot.select.left + plot.select.width, "x"));
@@ -292,6 +293,21 @@ class Chart {
 }
 
 const STEPS = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10800, 21600, 43200, 86400, 172800, 604800];
+
+// A dashed line wherever the run changed its replicas or a setting, right of `left`.
+export function markChanges(pen, { changes, start }, x, top, bottom, ink, left = 0) {
+  pen.save();
+  pen.strokeStyle = ink;
+  pen.lineWidth = 1;
+  pen.setLineDash([4, 3]);
+  pen.beginPath();
+  for (const at of changes.map((change) => Math.round(x(change.t - start)) + 0.5).filter((at) => at >= left)) {
+    pen.moveTo(at, top);
+    pen.lineTo(at, bottom);
+  }
+  pen.stroke();
+  pen.restore();
+}
 
 export function style(name) {
   return getComputedStyle(document.documentElement).getPropertyValue(name);

@@ -1,6 +1,7 @@
 // What each replica did when: a lane for each, with its failures, and arrows from the donors of its state.
 
 import { ACTIVITIES } from "/vocabulary.js";
+import { markChanges } from "./charts.js";
 import { moment, seconds, timeOfDay } from "./format.js";
 import { AWAY, BUCKETS } from "./model.js";
 
@@ -66,6 +67,7 @@ export class Lanes {
     pen.clip();
     for (const [slot, lane] of model.shown.lanes) this.#drawLane(pen, slot, lane, y(slot), pitch - gap);
     this.#drawDonors(pen);
+    markChanges(pen, model, x, AXIS - 4, height, this.#colours.text);
     if (this.#pointed !== null) {
       pen.fillStyle = this.#colours.text;
       pen.fillRect(Math.round(x(this.#pointed)), AXIS - 4, 1, height);
@@ -76,10 +78,10 @@ export class Lanes {
       pen.fillRect(Math.min(this.#drag.x, this.#drag.at), AXIS, Math.abs(this.#drag.at - this.#drag.x), height);
     }
     pen.restore();
-    const away = model.replicas.filter((view) => !model.run.taking_part.includes(view.slot));
+    const away = model.slots.filter((slot) => !model.run.taking_part.includes(slot));
     this.#canvas.setAttribute(
       "aria-label",
-      `What ${count} replicas did from ${moment(from)} to ${moment(to)}; ${away.length ? `not training now: ${away.map((view) => view.slot).join(", ")}` : "all train"}`,
+      `What ${count} replicas did from ${moment(from)} to ${moment(to)}; ${away.length ? `not training now: ${away.join(", ")}` : "all train"}`,
     );
   }
 
@@ -122,7 +124,7 @@ export class Lanes {
         add("start", start, Math.min(end, started));
         // A downsampled lane may extend the start a little; only a failure makes the rest downtime.
         if (end > started) add(this.#failedIn(slot, started, end) ? "down" : "start", started, end);
-      } else add(bucket, start, end);
+      } else if (bucket !== "absent") add(bucket, start, end);
       start = lane.ends[index];
     }
     for (const [activity, edges] of Object.entries(pieces)) {
@@ -204,11 +206,13 @@ export class Lanes {
     const bucket = BUCKETS[lane.buckets[index]], isStart = bucket === "down" && t < this.#model.startedAt(slot);
     const activity = t >= this.#model.stoppedAt(slot) ? "stop" : isStart ? "start" : bucket;
     const since = `${timeOfDay(this.#model.clock(began))} (${moment(began)} after the start)`;
-    const lines = [`: ${ACTIVITIES[activity]} for ${seconds(lane.ends[index] - began)}, from ${since}`];
+    const lines = [`: ${ACTIVITIES[activity] ?? "not in the run"} for ${seconds(lane.ends[index] - began)}, from ${since}`];
     const failure = this.#model.recoveries.find(
       (recovery) => recovery.replica === slot && Math.abs((recovery.t_fault ?? recovery.t_detected) - this.#model.start - began) < 1.5,
     );
     if (failure && activity === "down") lines.push(`. It failed${failure.step === null ? "" : ` at step ${failure.step}`}: ${failure.detail || failure.cause}.`);
+    const change = this.#model.changes.findLast((made) => Math.abs(this.geometry.x(made.t - this.#model.start) - event.offsetX) < 5);
+    if (change) lines.push(document.createElement("br"), `The run ${change.text}`);
     this.#hint.replaceChildren(name, ...lines);
     const left = Math.min(event.offsetX + 14, this.#canvas.clientWidth - this.#hint.offsetWidth);
     this.#hint.style.transform = `translate(${Math.max(0, left)}px, ${event.offsetY + 18}px)`;

@@ -1,8 +1,9 @@
 // The run's data from the server: the full state first, then the changes. page_state.py describes the messages.
 
-export const BUCKETS = ["train", "wait", "sync", "heal", "down", "evaluate", "drain"];
-export const AWAY = new Set(["down", "heal", "drain"]);
-const EVALUATE = BUCKETS.indexOf("evaluate"), DRAIN = BUCKETS.indexOf("drain");
+export const BUCKETS = ["train", "wait", "sync", "heal", "down", "evaluate", "drain", "start", "absent"];
+export const AWAY = new Set(["down", "heal", "drain", "start", "absent"]);
+// The lists of a lane that point to the pieces of further activities.
+const INDEXED = { evaluating: "evaluate", drained: "drain", added: "start", absent: "absent" };
 const TABLES = ["loss", "tps", "grad_norm", "lr", "memory_bytes", "syncs"];
 const KEPT = 300;
 
@@ -39,7 +40,7 @@ class Picture {
   }
 
   // The pieces of a lane are kept as two lists: buckets and end times.
-  #extend(slot, { since, pieces, evaluating, drained }) {
+  #extend(slot, { since, pieces, ...lists }) {
     const lane = this.lanes.get(slot) ?? { start: since, buckets: [], ends: [] };
     while (lane.ends.length && lane.ends.at(-1) > since) {
       if ((lane.ends.at(-2) ?? lane.start) < since) {
@@ -49,9 +50,9 @@ class Picture {
       lane.ends.pop();
       lane.buckets.pop();
     }
-    const evaluations = new Set(evaluating), drains = new Set(drained);
+    const further = new Map(Object.entries(INDEXED).flatMap(([name, activity]) => lists[name].map((index) => [index, BUCKETS.indexOf(activity)])));
     for (const [index, [logged, end]] of pieces.entries()) {
-      const bucket = evaluations.has(index) ? EVALUATE : drains.has(index) ? DRAIN : logged;
+      const bucket = further.get(index) ?? logged;
       if (lane.buckets.at(-1) === bucket) lane.ends[lane.ends.length - 1] = end;
       else {
         lane.buckets.push(bucket);
@@ -68,6 +69,7 @@ export class Model {
   recoveries = [];
   faults = [];
   validations = [];
+  changes = [];
   run = null;
   #overview = new Picture();
   #zoomed = null;
@@ -78,7 +80,7 @@ export class Model {
       this.#overview = new Picture();
       this.happenings = [];
     }
-    for (const name of ["run", "start", "failures", "drains", "lives", "recoveries", "faults", "validations", "fences", "spikes", "splits", "learning", "sentences", "next_quorum", "wall_s", "clock_shifts"]) {
+    for (const name of ["run", "start", "failures", "drains", "lives", "recoveries", "faults", "validations", "fences", "spikes", "splits", "changes", "learning", "sentences", "next_quorum", "wall_s", "clock_shifts"]) {
       if (name in message) this[name] = message[name];
     }
     this.#received = performance.now();
@@ -110,13 +112,13 @@ export class Model {
   // Until when a replica was in its first start. Its lane has that time as "down".
   startedAt(slot) {
     const view = this.replicas.find((replica) => replica.slot === slot);
-    return view?.condition.ink === "start" ? Infinity : (view?.starting_s ?? 0);
+    return view?.condition.ink === "start" && view.added_t === null ? Infinity : (view?.first_start_s ?? 0);
   }
 
   // Since when a replica has been stopped on purpose. Its lane has that time as "down" too.
   stoppedAt(slot) {
     const view = this.replicas.find((replica) => replica.slot === slot);
-    return view?.state === "STOPPED" ? this.wall_s - view.stopped_s : Infinity;
+    return view?.state === "STOPPED" && !view.is_removed ? this.wall_s - view.stopped_s : Infinity;
   }
 
   // A time in each stretch in which a replica logged no steps: it was down, fetched state, or waited for `longWait`.
@@ -134,7 +136,13 @@ export class Model {
     return times.flatMap((t, row) => (counts[row] === 0 ? [(t + (times[row + 1] ?? this.now)) / 2] : []));
   }
 
+  // Also those that were removed.
   get replicas() {
     return this.run.replicas;
+  }
+
+  // The replicas that the run has now.
+  get slots() {
+    return this.replicas.filter((view) => !view.is_removed).map((view) => view.slot);
   }
 }

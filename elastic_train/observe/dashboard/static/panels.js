@@ -61,6 +61,7 @@ export function drawRun(model) {
   at("held-out").dataset.trend = run.held_out?.trend ?? "";
   writeList(at("incidents"), sentences.incidents.map(capital));
   at("incidents").dataset.kind = model.fences.length || model.spikes.length || model.splits.length ? "bad" : "";
+  writeList(at("changes"), sentences.changes.map(capital));
   write(at("quorum"), model.next_quorum.text);
   drawTimes(model);
   drawFigures(model);
@@ -104,11 +105,11 @@ function heldOut({ held_out: losses, subject }) {
   return [figure(losses.loss), `${direction} ${figure(losses.first_loss)} ${when(losses.first_step)}`];
 }
 
-function drawFigures({ run, failures, drains, recoveries, start }) {
+function drawFigures({ run, slots, failures, drains, recoveries, start }) {
   const isOver = run.condition !== "running" && run.condition !== "starting", isStarting = run.training_t === null;
   const took = recoveries.map((recovery) => recovery.phases["first step"]).filter((value) => value !== undefined).sort((a, b) => a - b);
   const members = isOver ? (run.quorum?.participants ?? []) : run.taking_part;
-  const absent = run.replicas.map((view) => view.slot).filter((slot) => !members.includes(slot));
+  const absent = slots.filter((slot) => !members.includes(slot));
   const before = isOver ? "training never began" : ACTIVITIES.start;
   const median = (took[took.length >> 1] + took[(took.length - 1) >> 1]) / 2;
   const back = took.length ? `typically back in ${seconds(median)}` : failures ? "not back" : "";
@@ -118,7 +119,7 @@ function drawFigures({ run, failures, drains, recoveries, start }) {
     ["Training loss", figure(run.interval_loss), run.interval_loss === null ? "" : run.tokens_committed ? "mean of the last interval" : "of the last step"],
     [RATE_TITLE, run.tokens_per_s === null ? "–" : count(run.tokens_per_s), run.tokens_per_s === null ? "known after the first sync" : "trained into the model"],
     ["Efficiency", "train" in run.shares ? percent(run.shares.train) : "–", isStarting ? before : `since training began at ${moment(run.training_t - start)}`],
-    [isOver ? "In the last sync" : "Taking part", isStarting ? "–" : `${members.length}`, isStarting ? before : absent.length ? `without ${replicas(absent)}` : "", ` of ${run.replicas.length} replicas`],
+    [isOver ? "In the last sync" : "Taking part", isStarting ? "–" : `${members.length}`, isStarting ? before : absent.length ? `without ${replicas(absent)}` : "", ` of ${members.length + absent.length} replicas`],
     ["Failures", count(failures - drains + earlier), [earlier ? `${count(earlier)} before the resume` : "", drained ? `${count(drained)} drain${drained > 1 ? "s" : ""} not counted` : "", back].filter(Boolean).join("; ")],
   ];
   const list = at("figures");
@@ -150,7 +151,8 @@ export function drawFeed(model) {
     item.dataset.seq = message.seq;
     item.title = message.text;
     if (message.event === "transfer_progress") item.dataset.transfer = message.replica;
-    item.dataset.kind = BAD.has(message.event) ? "bad" : GOOD.has(message.event) ? "good" : "";
+    const isWarning = message.event === "request_ended" && message.text.startsWith("warning: ");
+    item.dataset.kind = BAD.has(message.event) || isWarning ? "bad" : GOOD.has(message.event) ? "good" : "";
     item.append(when(model, message.t), make("span", message.text));
     feed.prepend(item);
   }
@@ -249,7 +251,7 @@ export function drawReplicas(model, acts) {
     share.title = Object.entries(ACTIVITIES).map(([activity, word]) => `${word} ${percent(spent[activity] / total)}`).join(", ");
     share.setAttribute("aria-label", share.title);
     for (const button of row.cells[ACTS].children) {
-      button.hidden = !model.lives;
+      button.hidden = !model.lives || view.is_removed;
       button.disabled = view.state !== "RUNNING";
     }
   }

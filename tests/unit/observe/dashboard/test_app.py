@@ -211,6 +211,9 @@ def test_control_requests_need_the_token(run_dir: Path) -> None:
         assert run.asked == [INJECT]
         refused: list[Any] = [
             {"op": "stop"},
+            {"op": "scale", "replicas": "6"},
+            {"op": "set", "values": {"optimizer.lr": "1e-3"}},
+            {"op": "set", "values": {"optimizer.lr": 1e-3}, "weights": {}},
             {"op": ["drain"]},
             {"op": "drain"},
             {"op": "drain", "replica": "0"},
