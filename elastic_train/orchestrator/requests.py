@@ -21,7 +21,7 @@ from elastic_train.orchestrator import control_events, visible_devices
 from elastic_train.orchestrator.control_socket import Reply, Request
 from elastic_train.orchestrator.requested_settings import requested_settings
 from elastic_train.orchestrator.run_context import RunContext
-from elastic_train.orchestrator.run_length import Trained, length_of, source_sizes
+from elastic_train.orchestrator.run_length import Reached, length_of, source_sizes
 from elastic_train.orchestrator.slots import Slots
 from elastic_train.run_state.state import RunState
 
@@ -217,7 +217,7 @@ class Requests:
         run, run_state = self._run, self._run_state
         sizes = await from_storage(source_sizes, with_settings(run.config, settings), run.data)
         is_constant = run.config.diloco.keeps_batch_after(run_state.committed_step)
-        done = Trained(run_state.committed_step, run_state.tokens_in_model)
+        done = Reached(run_state.committed_step, run_state.tokens_in_model)
         steps = length_of(run.config if is_constant else run.changes.wanted, epochs, sizes, done).steps
         assert steps is not None
         return steps

@@ -34,7 +34,7 @@ from elastic_train.storage.store_path import Location, StoreRefused
 _MOST_STEPS = 2**53
 
 
-class Trained(NamedTuple):
+class Reached(NamedTuple):
     """How far a run has come."""
 
     step: int = 0
@@ -114,13 +114,13 @@ def source_sizes(config: RunConfig, resumed: RunData | None = None) -> list[int]
     return [size or 1 for size in sizes]
 
 
-def length_of(config: RunConfig, epochs: float, sizes: Sequence[int], done: Trained | None = None) -> Length:
+def length_of(config: RunConfig, epochs: float, sizes: Sequence[int], done: Reached | None = None) -> Length:
     """Return the step by which all replicas together have read that many epochs of sources of these sizes.
 
     Raises:
         ConfigError: they have done so already, or the steps are beyond counting.
     """
-    size, of_step, (step, read) = sum(sizes), global_step_tokens(config), done or Trained()
+    size, of_step, (step, read) = sum(sizes), global_step_tokens(config), done or Reached()
     setting = f"{EPOCHS} = {epochs:g}"
     if read >= epochs * size:
         raise ConfigError(
@@ -174,7 +174,7 @@ def _resumed_length(config: RunConfig, resume: Location) -> Length:
 
             by_section = tokens_read(config, data, checkpoint.path, tensor_reader(checkpoint.path))
             read = sum(by_section[source.selection.section] for source in sources)
-        return length_of(config, epochs, source_sizes(config, data), Trained(info.step, read))
+        return length_of(config, epochs, source_sizes(config, data), Reached(info.step, read))
 
     if earlier.steps is None or earlier.epochs != epochs:
         return counted()
