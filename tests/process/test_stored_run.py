@@ -29,11 +29,12 @@ def common_fields(records: Iterable[Record]) -> dict[str, set[str]]:
 
 
 @pytest.mark.slow
-def test_the_first_releases_run_resumes_with_its_own_config(launch: Launch, stored_run: Path) -> None:
+def test_the_first_releases_run_resumes_with_another_interval(launch: Launch, stored_run: Path) -> None:
     end = STORED_AT + SYNC_EVERY
     run = launch(
         str(stored_run / "config.toml"), "--resume", str(stored_run), "--training.steps", str(end),
-        "--orchestrator.replicas", "1", "--faults.at", "[]", "--debug.min_step_s", "0", name="resumed",
+        "--orchestrator.replicas", "1", "--faults.at", "[]", "--debug.min_step_s", "0",
+        "--diloco.sync_every", "7", name="resumed",
     )  # fmt: skip
     assert run.wait(END_S) == 0, run.tail()
 
@@ -41,6 +42,8 @@ def test_the_first_releases_run_resumes_with_its_own_config(launch: Launch, stor
     (restored,) = named(events, "run_restored")
     assert (restored["inner_step"], restored["outer_step"]) == (STORED_AT, STORED_AT // SYNC_EVERY)
     assert [record["step"] for record in metrics] == list(range(STORED_AT + 1, end + 1))
+    syncs = [(commit["outer_step"], commit["inner_step"]) for commit in named(events, "sync_committed")]
+    assert syncs == list(enumerate((STORED_AT + 7, STORED_AT + 14, end), restored["outer_step"] + 1))
     # It goes on from what was learned, not from the beginning.
     before = [record["loss"] for record in read_all(stored_run / "metrics.jsonl")]
     assert metrics[0]["loss"] < (before[0] + before[-1]) / 2

@@ -1,0 +1,109 @@
+"""Runs that grow, shrink and move their replicas while they train."""
+
+from itertools import pairwise
+
+import pytest
+
+from scripts.check_samples import differences, figures, read_run
+from scripts.testbed.launched_run import LaunchedRun
+from tests.process.conftest import Launch
+from tests.process.resizing import (
+    CHANGE_S,
+    NEW_INTERVAL,
+    check_successor_came_first,
+    first_change,
+    grow_and_shrink,
+    last_seq,
+    stop_and_check,
+)
+from tests.support.event_logs import named
+from tests.support.whole_runs import LOGS_SAMPLES, as_flags, wait_for_joint_commit
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * CHANGE_S)]
+
+CONFIG = "llama3_tiny.toml"
+INTERVAL = 6
+ENDLESS = 100_000
+FLAGS = [
+    *LOGS_SAMPLES,
+    *as_flags({"orchestrator.replicas": 2, "training.steps": ENDLESS, "diloco.sync_every": INTERVAL, "debug.seed": 7}),
+]
+STREAMING = as_flags({"diloco.fragments": 2, "diloco.overlap_steps": 1, "orchestrator.procs_per_replica": 2})
+
+
+@pytest.mark.parametrize(
+    ("flags", "fragments"),
+    [
+        pytest.param((), 1, id="plain"),
+        pytest.param(STREAMING, 2, id="fragments, overlap, two ranks", marks=pytest.mark.extended),
+    ],
+)
+def test_diloco_goes_from_2_to_6_to_3_replicas_through_kills_and_a_new_interval(
+    launch: Launch, flags: list[str], fragments: int
+) -> None:
+    run = launch(CONFIG, *FLAGS, "--debug.min_step_s", "0.3", *flags)
+    grow_and_shrink(run)
+    sampled = stop_and_check(run)
+
+    change = first_change(run, "diloco.sync_every")["inner_step"]
+    syncs = sorted({commit["inner_step"] for commit in named(run, "sync_committed")})
+    assert {(step >= change, (after - step) * fragments) for step, after in pairwise([0, *syncs])} == {
+        (False, INTERVAL),
+        (True, NEW_INTERVAL),
+    }
+    # Those that were removed lost nothing, and the others went on in their shards.
+    for replica in (3, 4, 5):
+        draws = [draw for draw in sampled.draws if draw["replica"] == replica]
+        committed = sum(event["tokens"] for event in named(run, "sync_committed", "caught_up", replica=replica))
+        assert committed == len(draws) * sampled.seq_len
+    last_readers = {draw["shard"]: draw["replica"] for draw in sorted(sampled.draws, key=lambda draw: draw["index"])}
+    given_up = {draw["shard"] for draw in sampled.draws if draw["replica"] > 2}
+    assert {last_readers[shard] for shard in given_up} >= {0, 1, 2}
+
+
+def curve(figure: str, *runs: LaunchedRun) -> dict[int, float]:
+    return {record["step"]: record[figure] for run in runs for record in run.metrics()}
+
+
+def test_averaged_gradients_go_from_2_to_6_to_3_replicas_with_the_losses_of_2(launch: Launch) -> None:
+    # Six replicas have to split the two micro-batches.
+    common = {"diloco.averaging": "gradients", "training.local_batch_size": 3, "lr_scheduler.total_steps": ENDLESS}
+    flags = [*FLAGS, *as_flags(common), "--checkpoint.last_save_model_only", "false"]
+    old_lr, new_lr = ("--optimizer.lr", "5e-4"), ("--optimizer.lr", "2e-4")
+    run = launch(CONFIG, *flags, *old_lr, "--debug.min_step_s", "0.6")
+    grow_and_shrink(run, *new_lr)
+    sampled = stop_and_check(run)
+
+    step_tokens = 2 * 3 * sampled.seq_len
+    assert sampled.samples * sampled.seq_len == sampled.outer_step * step_tokens
+    change = first_change(run, "optimizer.lr")["inner_step"]
+    # An event of each of the six stands for a sixth of its steps' tokens.
+    assert {
+        commit["replica"]
+        for commit in named(run, "sync_committed", participants=list(range(6)))
+        if 6 * commit["tokens"] == commit.get("commits", 1) * step_tokens
+    } == set(range(6))
+
+    flags += ["--debug.min_step_s", "0"]
+    before = launch(CONFIG, *flags, *old_lr, "--training.steps", str(change), name="before")
+    assert before.wait(CHANGE_S) == 0, before.tail()
+    resume = ("--resume", str(before.run_dir), "--training.steps", str(sampled.outer_step))
+    after = launch(CONFIG, *flags, *new_lr, *resume, name="after")
+    assert after.wait(CHANGE_S) == 0, after.tail()
+    for figure in ("lr", "loss"):
+        assert curve(figure, run) == pytest.approx(curve(figure, before, after), rel=1e-4), figure
+    fixed = read_run(after.run_dir)
+    assert sampled.committed == fixed.committed
+    assert differences(sampled, fixed) == []
+
+
+def test_a_drained_replica_trains_until_its_successor_has_the_state(launch: Launch) -> None:
+    run = launch(CONFIG, *FLAGS, "--scheduler.kind", "process", "--debug.min_step_s", "0.2")
+    wait_for_joint_commit(run)
+    reply = run.command("drain", "--replica", "1")
+    assert (reply.returncode, "trains on until its successor is ready" in reply.stdout) == (0, True), reply
+    check_successor_came_first(run, 1, "drain")
+    wait_for_joint_commit(run, last_seq(run))
+
+    assert figures(stop_and_check(run))["drawn_again"] == 0
+    assert [(event["replica"], event["cause"]) for event in named(run, "failure_detected")] == [(1, "preempted")]
