@@ -57,8 +57,8 @@ def scale(run_dir: Path, replicas: int, no_wait: bool) -> int:
 def set_keys(run_dir: Path, weight: tuple[str, ...], no_wait: bool, **flags: str | None) -> int:
     """Change settings of the live run in RUN_DIR (outputs/latest), such as --diloco.sync_every 50.
 
-    All replicas take them at their next sync. Checkpoints have them, so a resume does too. --diloco.grace_s off takes
-    the grace window away.
+    All replicas take them at their next sync. Checkpoints have them, so a resume does too. The value "off" takes
+    diloco.grace_s or diloco.sync_every_from_step away.
 
     It waits for that sync; Ctrl-C ends only the wait. Exit code 1: it was refused or not carried out, and nothing has
     changed.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Literal
 
@@ -203,7 +203,9 @@ def load(
     return replace(loaded, notes=(*loaded.notes, *device_notes, *torch_notes)).with_outer_note()
 
 
-def length_finder(purpose: Literal["run", "plan", "job"], resume: Location | None = None) -> FindLength:
+def length_finder(
+    purpose: Literal["run", "plan", "job"], resume: Location | None = None, flags: Collection[str] = ()
+) -> FindLength:
     """Return what turns a config's epochs into steps: for a run on this machine, for a dry run, or for a job."""
 
     def find(config: RunConfig) -> Length:
@@ -214,7 +216,7 @@ def length_finder(purpose: Literal["run", "plan", "job"], resume: Location | Non
 
         if purpose == "job":
             return run_length.length_for_job(config)
-        return (run_length.planned_length if purpose == "plan" else run_length.find_length)(config, resume)
+        return (run_length.planned_length if purpose == "plan" else run_length.find_length)(config, resume, flags)
 
     return find
 

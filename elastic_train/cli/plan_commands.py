@@ -13,7 +13,7 @@ import click
 from elastic_train.cli.config_flags import ConfigCommand, given_flags, length_finder, load
 from elastic_train.cli.console import ignore_write_errors
 from elastic_train.cli.path_arguments import CONFIG, FOLDER, FOLDER_OR_URL, resolve_path
-from elastic_train.cli.train_commands import keys_left_open, load_named
+from elastic_train.cli.train_commands import keys_left_open, load_named, overriding_keys
 from elastic_train.config import RunConfig
 from elastic_train.number_flags import FiniteFloat
 from elastic_train.storage.store_path import is_url, location
@@ -196,6 +196,7 @@ def _manifests(
         name,
         resume=resume,
         left_open=keys_left_open(loaded, resumes=resume is not None),
+        overriding=overriding_keys(flags, resumes=resume is not None),
         code=loaded.code,
         monitoring_namespace=monitoring_namespace,
         with_namespace=not existing_namespace,

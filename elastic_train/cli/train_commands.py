@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import os
 import signal
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -21,7 +21,7 @@ from elastic_train.cli.repeated_flags import override_notes
 from elastic_train.cli.suggestions import PROGRAM, command_line
 from elastic_train.config import EnvironmentProblem, Loaded, RunConfig, load_config
 from elastic_train.config.length import STEPS, FindLength
-from elastic_train.config.live import ConfigHistory
+from elastic_train.config.live import CHANGING_KEYS, ConfigHistory
 from elastic_train.config.outer_settings import MERGE_ALPHA, OPEN_KEYS
 from elastic_train.process_setup import stderr_to
 from elastic_train.storage.store_path import Location, StorePath, StoreRefused
@@ -86,7 +86,7 @@ def _run(
         if show_samples:
             raise click.UsageError("--show_samples needs --dry_run")
         ignore_write_errors()
-    find_length = length_finder("plan" if dry_run else "run", resume)
+    find_length = length_finder("plan" if dry_run else "run", resume, given_flags(flags))
     if config is not None or resume is not None:
         loaded, name = load_named(config, resume, flags, find_length)
     else:
@@ -94,9 +94,7 @@ def _run(
         note = f"no CONFIG was named, so this is the example {_EXAMPLE}; {PROGRAM} init writes a config of your own"
         loaded = replace(loaded, notes=(note, *loaded.notes))
     loaded = replace(loaded, notes=(*override_notes(click.get_current_context()), *loaded.notes))
-    from elastic_train.orchestrator.inherited_changes import with_history
-
-    loaded, history = with_history(loaded, resume, given_flags(flags))
+    loaded, history = _with_history(loaded, resume, given_flags(flags))
     if dry_run:
         return _show_plan(loaded, run_dir, resume, show_samples)
     return _train(loaded, history, name, run_dir, resume, verbose=verbose)
@@ -137,6 +135,17 @@ def load_named(
     return load(stored, flags, resumed=stored, find_length=find_length), start_of(folder).name or folder.name
 
 
+def _with_history(loaded: Loaded, resume: Location | None, flags: Collection[str]) -> tuple[Loaded, ConfigHistory]:
+    """Return the config with the live changes of the run that it resumes, and the history for its checkpoints."""
+    from elastic_train.orchestrator.inherited_changes import inherit
+    from elastic_train.orchestrator.run_length import likely_checkpoint
+
+    if resume is None or (checkpoint := likely_checkpoint(loaded.config, resume)) is None:
+        return loaded, ConfigHistory.of_new_run(loaded.config, loaded.left_open)
+    config, history, notes = inherit(loaded.config, checkpoint.info, flags)
+    return replace(loaded, config=config, notes=(*loaded.notes, *notes)), history
+
+
 def _without_stale_step(loaded: Loaded, resume: Location) -> Loaded:
     """torchtitan ignores checkpoint.load_step without checkpoint.enable, so a file may have another run's step."""
     from elastic_train.orchestrator.resume_candidates import history
@@ -158,6 +167,11 @@ def keys_left_open(loaded: Loaded, *, resumes: bool) -> set[str]:
         return set()
     # validation.enable follows from the holdout, which is always that of the resumed run.
     return {*OPEN_KEYS, "diloco.outer_nesterov", MERGE_ALPHA, "validation.enable"} - loaded.named
+
+
+def overriding_keys(flags: Mapping[str, str | None], *, resumes: bool) -> list[str]:
+    """Return the keys whose flags override the resumed run's live changes. A job's config does not show that."""
+    return [key for key in given_flags(flags) if resumes and key in CHANGING_KEYS]
 
 
 def _inherited_from(resume: Location | None) -> Location | None:
@@ -194,12 +208,18 @@ def _submit(
 
     from elastic_train.orchestrator.scheduler.slurm import controller_job
 
+    overriding = overriding_keys(flags, resumes=resume is not None)
     if only_print:
-        click.echo(controller_job.describe(loaded.config, name=name, run_dir=run_dir, resume=resume), nl=False)
+        script = controller_job.describe(
+            loaded.config, name=name, run_dir=run_dir, resume=resume, overriding=overriding
+        )
+        click.echo(script, nl=False)
         return 0
     ignore_write_errors()
     left_open = keys_left_open(loaded, resumes=resume is not None)
-    job, folder = controller_job.submit(loaded.config, name=name, run_dir=run_dir, resume=resume, left_open=left_open)
+    job, folder = controller_job.submit(
+        loaded.config, name=name, run_dir=run_dir, resume=resume, left_open=left_open, overriding=overriding
+    )
     for note in loaded.notes:
         click.echo(note)
     click.echo(f"job {job}: the run's folder is {folder}")
@@ -211,7 +231,10 @@ def _submit(
 @click.option("--run_dir", type=FOLDER, required=True)
 @click.option("--resume", type=FOLDER_OR_URL)
 @click.option("--code", type=click.Path(path_type=Path, dir_okay=False))
-def run_controller_job(config: Path, run_dir: Path, resume: Location | None, code: Path | None) -> int:
+@click.option("--overriding", multiple=True)
+def run_controller_job(
+    config: Path, run_dir: Path, resume: Location | None, code: Path | None, overriding: tuple[str, ...]
+) -> int:
     """Train inside the job of `submit` or `manifests`, again after each requeue or eviction."""
     # The first process of a container ignores signals for which it has no handler.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -219,7 +242,6 @@ def run_controller_job(config: Path, run_dir: Path, resume: Location | None, cod
     loaded = load_config(config, {}, os.environ)
 
     from elastic_train.clock import SystemClock
-    from elastic_train.orchestrator.inherited_changes import with_history
     from elastic_train.orchestrator.orphan_wait import await_orphans
     from elastic_train.orchestrator.resume import without_load_step
     from elastic_train.orchestrator.scheduler.slurm.controller_job import TimeLimit, next_job_run, requeue
@@ -236,14 +258,16 @@ def run_controller_job(config: Path, run_dir: Path, resume: Location | None, cod
         if loaded.config.checkpoint.last_save_in_hf and isinstance(finished, Path) and not (finished / "hf").exists():
             click.echo("\n".join(_write_hf(finished)))
         return 0
-    resumed, find_length = _inherited_from(job_run.resume), length_finder("run", job_run.resume)
+    # What the job itself has changed since is newer than its flags.
+    flags = () if job_run.resumes_own else overriding
+    resumed, find_length = _inherited_from(job_run.resume), length_finder("run", job_run.resume, flags)
     loaded = load_config(config, {}, os.environ, resumed=resumed, find_length=find_length)
     loaded = inspected(loaded, resumes=job_run.resume is not None, code=code.read_bytes() if code else b"")
     loaded = loaded.with_outer_note()
     if job_run.resumes_own:
         # The step is one of the run that the user named, and the job has trained beyond it.
         loaded = replace(loaded, config=without_load_step(loaded.config))
-    loaded, history = with_history(loaded, job_run.resume, ())
+    loaded, history = _with_history(loaded, job_run.resume, flags)
     # A job's log is read after the fact, and may be all that is left of its machine.
     exit_code = _train(loaded, history, config.stem, job_run.run_dir, job_run.resume, job_run.job, verbose=True)
     if exit_code == INTERRUPTED and limit.is_over():

@@ -15,7 +15,7 @@ from elastic_train.config.checks import check
 from elastic_train.config.errors import ConfigError
 from elastic_train.config.keys import keys, value_of, value_text
 from elastic_train.config.mixture import SOURCES, source_names
-from elastic_train.config.outer_settings import MOMENTUM_KEYS
+from elastic_train.config.outer_settings import MOMENTUM_KEYS, momentum_for
 from elastic_train.config.schema import RunConfig
 from elastic_train.config.source_schema import DATASET_FIELDS, SourceConfig
 
@@ -39,6 +39,9 @@ LIVE_KEYS = (
     "validation.freq",
 )
 """Those that ``elastic-train set`` takes."""
+
+CHANGING_KEYS = (*LIVE_KEYS, REPLICAS, *MOMENTUM_KEYS)
+"""With those that ``elastic-train scale`` changes."""
 
 
 def setting_of(config: RunConfig, key: str) -> Any:
@@ -122,9 +125,8 @@ class ConfigHistory:
             case {"changes": dict(changes), "chosen": dict(chosen)} if all(
                 isinstance(values, list) and values for values in changes.values()
             ):
-                known = (*LIVE_KEYS, REPLICAS, *MOMENTUM_KEYS)
                 return cls(
-                    changes={key: values for key, values in changes.items() if key in known},
+                    changes={key: values for key, values in changes.items() if key in CHANGING_KEYS},
                     chosen={key: setting for key, setting in chosen.items() if key in MOMENTUM_KEYS},
                 )
         raise ValueError("it is no history of a config")
@@ -132,6 +134,16 @@ class ConfigHistory:
     def latest(self, key: str, default: Any) -> Any:
         """Return a key's value after its last change, if it has had one."""
         return self.changes.get(key, [default])[-1]
+
+    def most_replicas(self, config: RunConfig) -> int:
+        """Return the limit of ``scale``. A run that has shrunk keeps the room that it began with."""
+        sizes: list[int] = self.changes.get(REPLICAS, [config.orchestrator.replicas])
+        return max(replace(config.orchestrator, replicas=sizes[0]).most_replicas, sizes[-1])
+
+    def settings_for(self, replicas: int, config: RunConfig) -> dict[str, Any]:
+        """Return the settings that make ``replicas`` the planned number."""
+        outer = momentum_for(replicas, config.diloco.outer_lr)
+        return {REPLICAS: replicas} | {key: outer[key] for key in self.chosen}
 
     def after(self, config: RunConfig, settings: Settings) -> ConfigHistory:
         """Return the history once a run that began with ``config`` has taken these settings."""
@@ -142,7 +154,7 @@ class ConfigHistory:
     def for_resume(self, config: RunConfig, flags: Collection[str]) -> ConfigHistory:
         """Return the part that holds for a resume with this config.
 
-        A config file does not know of the changes, so a value that the key has had before is no wish to go back to it.
+        A config file does not know of the changes, so a value that a run began with is no wish to go back to it.
         A flag is, and so is any other value.
         """
         changes = {

@@ -24,6 +24,8 @@ from elastic_train.storage.store_path import Location
 
 DATA_FILE = "data.json"
 """In the folders of runs and checkpoints."""
+_SHARDS_PER_READER = 3
+"""At the largest size. A run can then have 1, 2, 3 or 4 times its first readers, and give all equally many shards."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -82,9 +84,11 @@ def pin_data(config: RunConfig, *, resumes: bool = False) -> RunData:
     data, training = find_data(config, resumes=resumes), config.training
     # Readers draw equally many samples, so they end an epoch together only with equally many shards.
     readers = readers_of(config)
-    shards = -(-_wanted_shards(config) // readers) * readers
 
     folds = folds_of(config.model.hf_assets_path) if config.validation.holdout else ()
+
+    def shards_of(source: Source) -> int:
+        return -(-_wanted_shards(config, is_streamed=source.is_streamed) // readers) * readers
 
     def pinned(source: Source) -> Source:
         return replace(with_template(pin_source(source), folder), begins_as_prompts=True)
@@ -92,7 +96,9 @@ def pin_data(config: RunConfig, *, resumes: bool = False) -> RunData:
     return replace(
         data,
         training=tuple(
-            replace(pinned(source), seed=training.shuffle_seed, shards=shards, first_readers=readers, folds=folds)
+            replace(
+                pinned(source), seed=training.shuffle_seed, shards=shards_of(source), first_readers=readers, folds=folds
+            )
             for source in data.training
         ),
         validation=None if data.validation is None else pinned(data.validation),
@@ -100,11 +106,15 @@ def pin_data(config: RunConfig, *, resumes: bool = False) -> RunData:
     )
 
 
-def _wanted_shards(config: RunConfig) -> int:
+def _wanted_shards(config: RunConfig, *, is_streamed: bool) -> int:
     """Return enough shards for the most replicas, unless the user has chosen only the number of shards."""
     named, orchestrator = config.training.dataloader.virtual_shards, config.orchestrator
-    is_chosen = named != DataLoaderConfig().virtual_shards and orchestrator.max_replicas is None
-    return named if is_chosen else max(named, orchestrator.most_replicas * config.data_parallel_degree)
+    is_chosen = named != DataLoaderConfig().virtual_shards or config.diloco.keeps_batch_after(config.training.steps - 1)
+    if orchestrator.max_replicas == orchestrator.replicas or (is_chosen and orchestrator.max_replicas is None):
+        return named
+    # Shards of a stream that share a file each download all of it.
+    per_reader = 1 if is_streamed else _SHARDS_PER_READER
+    return max(named, per_reader * orchestrator.most_replicas * config.data_parallel_degree)
 
 
 def readers_of(config: RunConfig) -> int:

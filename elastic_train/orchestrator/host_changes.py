@@ -48,8 +48,12 @@ class HostChanges:
             if (hosts_to_leave := [host for host in hosts if host in removed])
         ]
         if add and (free := self._ssh.free_replicas - len(self._waiting())) > 0 and not removed:
-            replicas = sum(slot.stays for slot in self._slots) + free
-            changes.append(f"`elastic-train scale --replicas {replicas}` would train on all hosts")
+            replicas, most = (
+                sum(slot.stays for slot in self._slots) + free,
+                self._run.history.most_replicas(self._run.config),
+            )
+            hosts = "all hosts" if replicas <= most else "as many hosts as orchestrator.max_replicas allows"
+            changes.append(f"`elastic-train scale --replicas {min(replicas, most)}` would train on {hosts}")
         text = "; ".join(changes)
         self._run.log.emit("control", request="hosts")
         self._run.log.emit("note", text=text)

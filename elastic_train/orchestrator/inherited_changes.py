@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import replace
+from typing import NamedTuple
 
-from elastic_train.config import Loaded
+from elastic_train.config import ConfigError, RunConfig
 from elastic_train.config.length import EPOCHS, STEPS
 from elastic_train.config.live import (
     LATER_INTERVALS,
@@ -16,12 +17,19 @@ from elastic_train.config.live import (
     setting_of,
     settings_text,
 )
-from elastic_train.orchestrator.run_length import likely_checkpoint
-from elastic_train.storage.store_path import Location
+from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
 
 
-def with_history(loaded: Loaded, resume: Location | None, flags: Collection[str]) -> tuple[Loaded, ConfigHistory]:
-    """Return the config with the changes in the checkpoint that it resumes, and the history for its own checkpoints.
+class Inherited(NamedTuple):
+    """A resumed run's config with the changes, and the history for its own checkpoints."""
+
+    config: RunConfig
+    history: ConfigHistory
+    notes: tuple[str, ...]
+
+
+def inherit(config: RunConfig, info: CheckpointInfo, flags: Collection[str]) -> Inherited:
+    """Apply the changes in a checkpoint to the config of the run that resumes it.
 
     Args:
         flags: the keys that the command line sets. They override such changes.
@@ -29,17 +37,32 @@ def with_history(loaded: Loaded, resume: Location | None, flags: Collection[str]
     Raises:
         ConfigError: the changes do not fit the rest of the config.
     """
-    config = loaded.config
-    if resume is None or (checkpoint := likely_checkpoint(config, resume)) is None:
-        return loaded, ConfigHistory.of_new_run(config, loaded.left_open)
-    history = checkpoint.info.history.for_resume(config, {*flags, *([STEPS] if EPOCHS in flags else [])})
+    history = info.history.for_resume(config, {*flags, *([STEPS] if EPOCHS in flags else [])})
+    replicas, notes = history.latest(REPLICAS, config.orchestrator.replicas), []
+    if config.scheduler.kind == "ssh" and replicas != config.orchestrator.replicas:
+        # Its default follows the number of replicas, but a host has no more GPUs than before.
+        config = replace(config, scheduler=replace(config.scheduler, replicas_per_host=config.replicas_per_host))
+        room = config.replicas_per_host * len(config.scheduler.hosts) // config.orchestrator.hosts_per_replica
+        if room < replicas:
+            notes.append(
+                f"the resumed run had {replicas} replicas, but scheduler.hosts has room for {room}: use "
+                "`elastic-train hosts --add` and `elastic-train scale` for more"
+            )
+            replicas = room
+    if replicas != info.history.latest(REPLICAS, replicas):
+        history = history.after(config, history.settings_for(replicas, config))
     settings = {key: values[-1] for key, values in history.changes.items() if values[-1] != setting_of(config, key)}
-    notes = []
-    if REPLICAS in settings and config.diloco.keeps_batch_after(checkpoint.info.step):
+    if REPLICAS in settings and config.diloco.keeps_batch_after(info.step):
         # The key still gives the size of the batch.
-        replicas, batch = settings.pop(REPLICAS), config.orchestrator.replicas
+        del settings[REPLICAS]
+        batch = config.orchestrator.replicas
         notes.append(f"as in the resumed run, the batch of {batch} replicas is trained by {replicas}")
-    changed = check_settings(config, settings)
+    try:
+        changed = check_settings(config, settings)
+    except ConfigError as error:
+        raise ConfigError(
+            f"{error}\nthe resumed run had changed {', '.join(settings)}: a flag overrides that"
+        ) from error
     if named := [key for key in settings if key != LATER_INTERVALS or SYNC_EVERY not in settings]:
         notes.append(f"as changed in the resumed run: {settings_text(changed, named)}; a flag overrides that")
-    return replace(loaded, config=changed, notes=(*loaded.notes, *notes)), history
+    return Inherited(changed, history, tuple(notes))

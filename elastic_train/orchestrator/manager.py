@@ -30,7 +30,7 @@ from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals
 from elastic_train.orchestrator.run_start import log_start
 from elastic_train.orchestrator.scheduler.worker_command import unset_variables_note
 from elastic_train.orchestrator.slot import ReplicaSlot, SlotEnd
-from elastic_train.orchestrator.slots import Slots
+from elastic_train.orchestrator.slots import SlotSet
 from elastic_train.orchestrator.split_check import SplitCheck
 from elastic_train.orchestrator.wandb_run import WandbRun
 from elastic_train.run_state.state import RunState
@@ -57,9 +57,9 @@ class OrchestrationManager:
         run.on_metrics.append(self._run_state.apply_metrics)
         self._split_check = SplitCheck(run)
         run.log.subscribe(self._split_check.on_event)
-        self._all_slots = Slots(run, self._on_new_slot)
-        self._slots = self._all_slots.all
-        self._requests = Requests(run, self._all_slots, self._run_state)
+        self._slot_set = SlotSet(run, self._on_new_slot)
+        self._slots = self._slot_set.all
+        self._requests = Requests(run, self._slot_set, self._run_state)
         self._moves = Moves(run, self._slots)
         self._lighthouse = LighthouseSupervisor(run, self._kill)
         self._host_changes = HostChanges(run, self._slots)
@@ -123,7 +123,7 @@ class OrchestrationManager:
                 return self._slots_ended.result()
             return training.result() if has_ended else RunResult(status="interrupted")
         finally:
-            await asyncio.gather(cancel_all([*tasks, *self._supervising]), self._all_slots.close())
+            await asyncio.gather(cancel_all([*tasks, *self._supervising]), self._slot_set.close())
 
     def _is_over(self, slots_ended: asyncio.Future[RunResult]) -> bool:
         """Return whether nothing is left to drain. After an exception, an ended slot may still hold a commit."""
@@ -131,7 +131,7 @@ class OrchestrationManager:
 
     async def _train(self) -> RunResult:
         await self._lighthouse.start()
-        self._all_slots.start()
+        self._slot_set.start()
         merging = [self._keep_merging(slot) for slot in self._slots]
         watching = (
             self._inject_random_faults(),
@@ -154,18 +154,18 @@ class OrchestrationManager:
         After the first has finished training, the others get a deadline. They are ended only once that state is
         written, since they must go on if the finished ones are lost.
         """
-        loop, config, running = asyncio.get_running_loop(), self._run.config, self._all_slots.tasks
+        loop, config, running = asyncio.get_running_loop(), self._run.config, self._slot_set.tasks
         finished_at: float | None = None
         slot_end: SlotEnd | None = None
         stop: SlotEnd | None = None
         has_lost_writers = False
         while running and (stop is None or any(slot.finished for slot in self._slots)):
-            for task in await self._all_slots.take_ended(None if finished_at is None else _POLL_S):
+            for task in await self._slot_set.take_ended(None if finished_at is None else _POLL_S):
                 slot_end = task.result()
                 if slot_end.stops_run:
                     stop = stop or slot_end
                 if slot_end.state is ReplicaState.FAILED:
-                    self._run.log.emit("run_degraded", live=len(self._all_slots.staying))
+                    self._run.log.emit("run_degraded", live=len(self._slot_set.staying))
             if not any(slot.finished for slot in self._slots):
                 continue
             await self._merge_all()
@@ -182,7 +182,7 @@ class OrchestrationManager:
                 return RunResult(status="succeeded")
             has_lost_writers, finished_at = True, None
             for slot in finished:
-                self._all_slots.track(slot.restart_after_lost_end(), slot)
+                self._slot_set.track(slot.restart_after_lost_end(), slot)
         if stop is not None:
             if has_lost_writers and await accept_written_end(self._run):
                 return RunResult(status="succeeded")

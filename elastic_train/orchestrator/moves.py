@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 from collections.abc import Collection, Sequence
-from typing import NamedTuple
+from dataclasses import dataclass
+from enum import StrEnum
 
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.orchestrator.control_socket import Reply, Request
@@ -13,16 +15,30 @@ from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.scheduler import Allocation
 from elastic_train.orchestrator.slot import ReplicaSlot
 
+logger = logging.getLogger(__name__)
+
 _POLL_S = 0.2
 
 
-class _Move(NamedTuple):
+class _Reason(StrEnum):
+    """Why a replica moves, as the event ``successor_requested`` says."""
+
+    DRAIN = "drain"
+    HOST = "host"
+    TIME_LIMIT = "time_limit"
+
+
+@dataclass
+class _Move:
     """A replica's way off the hosts of one allocation."""
 
     allocation: Allocation
-    reason: str
+    reason: _Reason
+    avoid: Collection[str]
     leaves_at: float
     """Monotonic time from which it leaves without a successor."""
+    asks_again_at: float = math.inf
+    """For hosts, after it has given some back."""
 
 
 class Moves:
@@ -36,6 +52,8 @@ class Moves:
     async def answer(self, request: Request) -> Reply:
         """Drain the replica that the request names, or all on its host."""
         host = request.get("host")
+        if host is not None and self._run.draining:
+            return {"ok": False, "text": "the run is ending, so all its replicas leave"}
         if host is not None:
             slots = [slot for slot in self._slots if slot.allocation and host in slot.allocation.host_names]
         elif 0 <= (number := int(request["replica"])) < len(self._slots):
@@ -55,22 +73,32 @@ class Moves:
 
     async def keep_moving(self) -> None:
         """Begin and carry on the moves, until it is cancelled."""
-        scheduler = self._run.scheduler
-        while not scheduler.is_local:
+        while not self._run.scheduler.is_local:
             for slot in self._slots:
-                if (allocation := slot.allocation) is None or not self._trains(slot):
-                    continue
-                move = self._move_of(slot)
-                if any(map(scheduler.is_leaving, allocation.host_names)) and (not move or move.reason == "time_limit"):
-                    self._begin(slot, "host", [host for host in allocation.host_names if scheduler.is_leaving(host)])
-                elif move is None and scheduler.ends_soon(allocation):
-                    self._begin(slot, "time_limit", ())
-                await self._carry_on(slot)
+                try:
+                    await self._poll(slot)
+                except Exception:
+                    logger.exception("replica %d: its move failed, and is tried again", slot.slot)
             await asyncio.sleep(_POLL_S)
+
+    async def _poll(self, slot: ReplicaSlot) -> None:
+        if (allocation := slot.allocation) is None or not self._trains(slot):
+            return
+        scheduler, move = self._run.scheduler, self._move_of(slot)
+        leaving = [host for host in allocation.host_names if scheduler.is_leaving(host)]
+        if leaving and (move is None or move.reason is _Reason.TIME_LIMIT):
+            self._begin(slot, _Reason.HOST, leaving)
+        elif move is None and scheduler.ends_soon(allocation):
+            self._begin(slot, _Reason.TIME_LIMIT, ())
+        await self._carry_on(slot)
 
     async def _drain(self, slot: ReplicaSlot, host: str | None) -> str:
         assert slot.allocation is not None
-        self._begin(slot, "drain" if host is None else "host", [host] if host else slot.allocation.host_names)
+        if slot.is_removed:
+            return f"replica {slot.slot} was removed, and leaves at its next sync"
+        self._begin(
+            slot, _Reason.DRAIN if host is None else _Reason.HOST, [host] if host else slot.allocation.host_names
+        )
         if slot.host_request is None and slot.successor is None:
             await self._carry_on(slot)
             return f"replica {slot.slot} leaves at its next sync, and is then started again"
@@ -80,7 +108,7 @@ class Moves:
             f"{timeout_s:g} s, it leaves at its next sync, and is then started again"
         )
 
-    def _begin(self, slot: ReplicaSlot, reason: str, avoid: Collection[str]) -> None:
+    def _begin(self, slot: ReplicaSlot, reason: _Reason, avoid: Collection[str]) -> None:
         run, timeout_s = self._run, self._run.config.orchestrator.successor_timeout_s
         assert slot.allocation is not None
         if timeout_s and run.scheduler.may_have_hosts(avoid):
@@ -88,26 +116,43 @@ class Moves:
         else:
             timeout_s = 0.0
         # At a time limit the scheduler's own warning makes it leave.
-        leaves_at = math.inf if reason == "time_limit" else run.clock.monotonic() + timeout_s
+        leaves_at = math.inf if reason is _Reason.TIME_LIMIT else run.clock.monotonic() + timeout_s
         earlier = self._move_of(slot)
         self._moves[slot.slot] = _Move(
-            slot.allocation, reason, min(leaves_at, earlier.leaves_at if earlier else math.inf)
+            slot.allocation, reason, avoid, min(leaves_at, earlier.leaves_at if earlier else math.inf)
         )
 
     async def _carry_on(self, slot: ReplicaSlot) -> None:
         if (move := self._move_of(slot)) is None or slot.state is not ReplicaState.RUNNING:
             return
-        has_hosts = slot.host_request is not None and slot.host_request.allocation is not None
-        if has_hosts and self._has_peer(slot):
+        now, granted = self._run.clock.monotonic(), None if slot.host_request is None else slot.host_request.allocation
+        if granted is not None and self._must_give_back(slot, move, granted):
+            move.asks_again_at = now + self._run.config.scheduler.cool_down_s
+            await slot.withdraw_request()
+            return
+        if now >= move.asks_again_at and self._has_peer(slot):
+            move.asks_again_at = math.inf
+            slot.request_successor(move.reason, move.avoid)
+        if (has_hosts := granted is not None) and self._has_peer(slot):
             slot.start_successor()
             return
-        is_late = self._run.clock.monotonic() >= move.leaves_at
+        is_late = now >= move.leaves_at
         is_due = slot.successor.is_prepared if slot.successor is not None else has_hosts or is_late
-        if is_due and (self._may_leave(slot) or (move.reason == "drain" and is_late)):
+        if is_due and (self._may_leave(slot) or (move.reason is _Reason.DRAIN and is_late)):
             if self._run.scheduler.is_local:
                 # It comes back on the same host.
                 del self._moves[slot.slot]
             await slot.drain(self._run.config.orchestrator.drain_timeout_s)
+
+    def _must_give_back(self, slot: ReplicaSlot, move: _Move, granted: Allocation) -> bool:
+        """Return whether a successor's hosts are of no use to it.
+
+        Some schedulers avoid a host only while another is free. And the last holder of the state waits for a peer,
+        which may in turn wait for these very hosts.
+        """
+        if move.reason is _Reason.HOST and not set(move.avoid).isdisjoint(granted.host_names):
+            return True
+        return not self._may_leave(slot) and any(other.stays and not other.allocations for other in self._slots)
 
     def _move_of(self, slot: ReplicaSlot) -> _Move | None:
         move = self._moves.get(slot.slot)

@@ -24,8 +24,9 @@ from elastic_train.config.live import (
 from elastic_train.config.load import flag_value, read_flags
 from elastic_train.config.mixture import SOURCES, source_names
 
-NO_GRACE = "off"
-"""The value that takes ``diloco.grace_s`` away, since TOML has none for that."""
+OFF = "off"
+"""The value that takes ``diloco.grace_s`` or the planned intervals away, since TOML has none for that."""
+_MOST_STEPS = 2**53
 
 
 def requested_settings(
@@ -48,8 +49,7 @@ def requested_settings(
         raise ConfigError("\n".join(problems))
     if not (named or weights):
         raise ConfigError(f"name what to change: --weight, or one of {', '.join(LIVE_KEYS)}")
-    if named.get(GRACE) == NO_GRACE:
-        named[GRACE] = None
+    named |= {key: None for key in (GRACE, LATER_INTERVALS) if named.get(key) == OFF}
     if SOURCES in named:
         named[SOURCES] = [source.table() for source in named[SOURCES]]
     if weights:
@@ -108,7 +108,12 @@ def _problems(config: RunConfig, changed: RunConfig, named: Mapping[str, Any], s
         yield f"the run is at step {step} already: name a later {STEPS}, or end the run with `elastic-train stop`"
     if config.training.steps <= (last := config.diloco.gradient_steps or 0) < changed.training.steps:
         yield f"the run would change to DiLoCo after step {last}, and has not prepared for that: stop it and resume"
-    if SOURCES in named and datasets_in(named[SOURCES]) != datasets_in(setting_of(config, SOURCES)):
+    for key, value in named.items():
+        if isinstance(value, int) and value > _MOST_STEPS:
+            yield f"{key} wants at most 2^53, got {value_text(value):.80}"
+    if SOURCES in named and (
+        not named[SOURCES] or datasets_in(named[SOURCES]) != datasets_in(setting_of(config, SOURCES))
+    ):
         yield f"only the weights of {SOURCES} can change while the run trains: for other data, stop it and resume"
     if "validation.freq" in named and not config.validation.enable:
         yield "the run does not evaluate, so validation.freq has no effect: resume it with --validation.enable"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import os
 from collections.abc import Callable, Iterator, Sequence
@@ -10,11 +11,12 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from elastic_train.config import ConfigError, EnvironmentProblem
-from elastic_train.config.derived import learning_rate
+from elastic_train.config.derived import learning_rate, tokens_of_step
 from elastic_train.config.engines import engines_text
 from elastic_train.config.length import EPOCHS, STEPS
-from elastic_train.config.live import LATER_INTERVALS, settings_text, with_settings
+from elastic_train.config.live import LATER_INTERVALS, SYNC_EVERY, settings_text, with_settings
 from elastic_train.data.owners import uneven_notes
+from elastic_train.diloco.gradients.shares import BatchShape
 from elastic_train.events import Record
 from elastic_train.futures import from_storage
 from elastic_train.orchestrator import control_events, visible_devices
@@ -22,8 +24,11 @@ from elastic_train.orchestrator.control_socket import Reply, Request
 from elastic_train.orchestrator.requested_settings import requested_settings
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.run_length import Reached, length_of, source_sizes
-from elastic_train.orchestrator.slots import Slots
+from elastic_train.orchestrator.scheduler.ssh import SshScheduler
+from elastic_train.orchestrator.slots import SlotSet
 from elastic_train.run_state.state import RunState
+
+logger = logging.getLogger(__name__)
 
 _POLL_S = 0.1
 _BUSY_S = 5.0
@@ -44,7 +49,7 @@ class _Pending(NamedTuple):
 class Requests:
     """Checks the requests, makes changes of them, and follows each to its end."""
 
-    def __init__(self, run: RunContext, slots: Slots, run_state: RunState) -> None:
+    def __init__(self, run: RunContext, slots: SlotSet, run_state: RunState) -> None:
         self._run = run
         self._slots = slots
         self._run_state = run_state
@@ -71,7 +76,10 @@ class Requests:
     async def keep_following(self) -> None:
         """Log the end of each request, until it is cancelled."""
         while await self._has_pending.wait():
-            self._poll()
+            try:
+                self._poll()
+            except Exception:
+                logger.exception("following the requests failed, and is tried again")
             await asyncio.sleep(_POLL_S)
 
     def finish(self) -> None:
@@ -134,6 +142,8 @@ class Requests:
             return _Outcome(True, f"the run has {asked}")
 
         lines = [f"the run goes from {before} to {asked}" if before != replicas else f"the run keeps its {asked}"]
+        if isinstance(run.scheduler, SshScheduler) and (lacking := replicas - before - run.scheduler.free_replicas) > 0:
+            lines.append(f"the hosts have no room for {lacking} of them: name more after `elastic-train hosts --add`")
         reply = self._accept("scale", asked, "\n".join([*lines, *self._size_notes(size, replicas)]), poll)
         change = slots.scale(replicas)
         return reply
@@ -143,7 +153,7 @@ class Requests:
         orchestrator, ranks = config.orchestrator, config.data_parallel_degree
         if replicas < (fewest := config.lighthouse.min_replicas):
             raise ConfigError(f"the run needs lighthouse.min_replicas = {fewest}: to end it, use `elastic-train stop`")
-        if replicas > (most := max(orchestrator.most_replicas, self._slots.wanted)):
+        if replicas > (most := self._run.history.most_replicas(config)):
             raise ConfigError(
                 f"the run has room for {most} replicas: for more, stop it and resume with --orchestrator.max_replicas"
             )
@@ -174,7 +184,14 @@ class Requests:
         if replicas == size:
             return
         if (shards := self._shards()) is None:
-            yield "each step keeps its batch, so only the speed changes"
+            training, first = config.training, self._run.config.orchestrator.replicas
+            passes = tokens_of_step(self._run.config) // (
+                training.local_batch_size * training.seq_len * config.data_parallel_degree
+            )
+            rows = 1 if config.parallelism.pipeline_parallel_degree > 1 else training.local_batch_size
+            whole = BatchShape(replicas=first, passes=passes, pass_tokens=rows)
+            before, after = (whole.split_for(count, rows).largest_share(count) for count in (size, replicas))
+            yield f"each step keeps its batch: the busiest replica trains {after:.0%} of it in place of {before:.0%}"
             return
         left = config.training.steps - step
         yield (
@@ -195,9 +212,9 @@ class Requests:
             settings = requested_settings(
                 changes.wanted, others | {STEPS: str(steps)}, weights, self._run_state.inner_step
             )
-        before, change = changes.wanted, changes.set(settings)
         named = [key for key in settings if key != LATER_INTERVALS or settings[key]]
-        asked = settings_text(changes.wanted, named)
+        asked = settings_text(with_settings(changes.wanted, settings), named)
+        before, change = changes.wanted, changes.set(settings)
 
         def poll() -> _Outcome | None:
             live = run.changes.committed
@@ -205,6 +222,11 @@ class Requests:
                 return None
             step = live.schedule.start(live.revision.outer_step)
             text = f"from step {step + 1} on the run has {settings_text(live.config, named)}"
+            if (
+                SYNC_EVERY in settings
+                and (planned := live.schedule.sync_every_at(step)) != live.config.diloco.sync_every
+            ):
+                text += f", but {LATER_INTERVALS} has replaced that interval by {planned} meanwhile"
             old_lr, new_lr = learning_rate(before, step + 1), learning_rate(live.config, step + 1)
             if settings.keys() & {"optimizer.lr", STEPS} and old_lr != new_lr:
                 text += f"; that step's learning rate is {new_lr:.3g} instead of {old_lr:.3g}"

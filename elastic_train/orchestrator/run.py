@@ -135,7 +135,7 @@ def _check_and_run(
     history: ConfigHistory,
 ) -> RunResult:
     notes = (*notes, *check_inputs(config, resumes=resume is not None, previews=False))
-    _check_accelerators(config)
+    _check_accelerators(config, history.latest(REPLICAS, config.orchestrator.replicas))
     check_scheduler(config)
     _check_tls(config)
     require_store(config, writes=True)
@@ -178,11 +178,10 @@ def _check_and_run(
         data = dataclasses.replace(data, epochs=epochs)
         run_folder.create(config, name, folder.path, partial(_store_inputs, config, data, code, job))
         monarch_env.configure()
-        most_replicas = max(config.orchestrator.most_replicas, history.latest(REPLICAS, 0))
         raise_open_file_limit()
         view.start()
         try:
-            local_slots = range(most_replicas if config.scheduler.kind == "local" else 0)
+            local_slots = range(history.most_replicas(config) if config.scheduler.kind == "local" else 0)
             with (
                 stderr_to(folder.controller_log),
                 relayed_console(),
@@ -359,12 +358,12 @@ def _with_seed(config: RunConfig) -> RunConfig:
     return dataclasses.replace(config, debug=dataclasses.replace(config.debug, seed=runtime.chance.randrange(2**31)))
 
 
-def _check_accelerators(config: RunConfig) -> None:
+def _check_accelerators(config: RunConfig, replicas: int) -> None:
     if not config.scheduler.is_on_this_machine:
         # Each host checks its own accelerators.
         return
     accelerators = visible_devices.find(os.environ)
-    accelerators.check(config.orchestrator.replicas, config.orchestrator.procs_per_replica)
+    accelerators.check(replicas, config.orchestrator.procs_per_replica)
     if config.diloco.backend == "nccl" and not accelerators.ids:
         raise EnvironmentProblem(
             'diloco.backend = "nccl" needs accelerators, and this machine shows none: use "gloo" or "auto"'

@@ -8,7 +8,6 @@ from typing import Any
 
 from elastic_train.config import RunConfig
 from elastic_train.config.live import REPLICAS, ConfigHistory, Settings, with_settings
-from elastic_train.config.outer_settings import momentum_for
 from elastic_train.diloco.revision import LiveConfig, Revision
 from elastic_train.events import EventLog, Record
 from elastic_train.lighthouse.members import RunChange
@@ -88,10 +87,7 @@ class RunChanges:
 
     def _settings_for(self, size: int) -> dict[str, Any]:
         """Return the settings that make ``size`` the planned number of replicas."""
-        if size == self.wanted.orchestrator.replicas:
-            return {}
-        outer = momentum_for(size, self.wanted.diloco.outer_lr)
-        return {REPLICAS: size} | {key: outer[key] for key in self._history.chosen}
+        return {} if size == self.wanted.orchestrator.replicas else self._history.settings_for(size, self.wanted)
 
     def _post(self, **fields: Any) -> int:
         change = replace(RunChange(number=len(self._changes) + 1), **fields)

@@ -19,7 +19,7 @@ from elastic_train.machine_limits import usable_cores
 from elastic_train.net.tls import tls_of
 from elastic_train.orchestrator.compile_store import CompileStore
 from elastic_train.orchestrator.evaluations import Evaluations
-from elastic_train.orchestrator.restart_policy import Failure, is_deadly
+from elastic_train.orchestrator.restart_policy import NEEDS_ANOTHER_HOST, Failure, is_deadly
 from elastic_train.orchestrator.run_attempt import RunAttempt
 from elastic_train.orchestrator.run_changes import RunChanges
 from elastic_train.orchestrator.run_folder import RunFolder
@@ -85,6 +85,12 @@ class RunContext:
             self.skipped_records.add(record)
             text = f"{record} is skipped from now on: a replica died twice while reading it ({failure.error})"
             self.log.emit("note", text=text)
+
+    @property
+    def faulty_hosts(self) -> set[str]:
+        """The hosts on which a device or an update has failed."""
+        causes = NEEDS_ANOTHER_HOST - {"host_lost"}
+        return {failure.host for failure in self.failures if failure.host and failure.cause in causes}
 
     @cached_property
     def changes(self) -> RunChanges:

@@ -10,7 +10,7 @@ a replica has missed steps, or the estimate of a size has changed.
 from __future__ import annotations
 
 import math
-from collections.abc import Hashable, Sequence
+from collections.abc import Collection, Hashable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -24,6 +24,7 @@ from elastic_train.data.mixing import count_text, epochs_text
 from elastic_train.data.resumed_data import resume_data, tokens_read
 from elastic_train.data.run_data import RunData, data_of, pin_data
 from elastic_train.data.sources import Source, check_source, find_training_sources
+from elastic_train.orchestrator.inherited_changes import inherit
 from elastic_train.orchestrator.resume import names_checkpoint
 from elastic_train.orchestrator.resume_candidates import history, is_checkpoint, resumed_run
 from elastic_train.replica.checkpoint.manifest_file import CorruptCheckpoint, read_manifest
@@ -41,23 +42,23 @@ class Reached(NamedTuple):
     tokens: int = 0
 
 
-def find_length(config: RunConfig, resume: Location | None = None) -> Length:
-    """Return the length of a run that starts on this machine.
+def find_length(config: RunConfig, resume: Location | None = None, flags: Collection[str] = ()) -> Length:
+    """Return the length of a run that starts on this machine. ``flags`` is as for ``inherit``.
 
     Raises:
         ConfigError: the size of the data cannot be known, or the resumed run has made its epochs.
         EnvironmentProblem: the data or the tokenizer cannot be used.
     """
     if resume is not None:
-        return _resumed_length(config, resume)
+        return _resumed_length(config, resume, flags)
     epochs = config.training.epochs
     return Length() if epochs is None else length_of(config, epochs, source_sizes(config))
 
 
-def planned_length(config: RunConfig, resume: Location | None = None) -> Length:
+def planned_length(config: RunConfig, resume: Location | None = None, flags: Collection[str] = ()) -> Length:
     """As ``find_length``, but data that cannot be read gives a note: a plan often precedes the download."""
     try:
-        return find_length(config, resume)
+        return find_length(config, resume, flags)
     except (EnvironmentProblem, StoreRefused):
         # The plan's own checks name the problem.
         return Length(notes=(f"{EPOCHS} needs the data and the tokenizer, so this plan assumes the default {STEPS}",))
@@ -151,7 +152,7 @@ def _read_sources(sources: Sequence[Source]) -> list[Source]:
     return read
 
 
-def _resumed_length(config: RunConfig, resume: Location) -> Length:
+def _resumed_length(config: RunConfig, resume: Location, flags: Collection[str]) -> Length:
     epochs, folder = config.training.epochs, resumed_run(resume)
     earlier = Length() if folder is None else _stored_length(folder)
     if epochs is None and earlier.steps == config.training.steps:
@@ -159,11 +160,14 @@ def _resumed_length(config: RunConfig, resume: Location) -> Length:
         epochs = earlier.epochs
     if epochs is None:
         return Length()
-    old_config = None if folder is None else config_in(folder)
-    old_tokens, tokens = global_step_tokens(old_config or config), global_step_tokens(config)
+    old_config = (None if folder is None else config_in(folder)) or config
+    if (checkpoint := likely_checkpoint(config, resume)) is not None:
+        old_config = inherit(old_config, checkpoint.info, ()).config
+        config = inherit(config, checkpoint.info, flags).config
+    old_tokens, tokens = global_step_tokens(old_config), global_step_tokens(config)
 
     def counted() -> Length:
-        if (checkpoint := likely_checkpoint(config, resume)) is None:
+        if checkpoint is None:
             return length_of(config, epochs, source_sizes(config))
         info = checkpoint.info
         data, _ = resume_data(config, pin_data(config, resumes=True), checkpoint.path, info.origin)

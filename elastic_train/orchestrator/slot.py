@@ -22,7 +22,6 @@ from elastic_train.orchestrator.actor_group import ReplicaActorGroup
 from elastic_train.orchestrator.actor_handle import ReplicaActorLost
 from elastic_train.orchestrator.last_state import save_unless_safe, spare_orphans_if_needed
 from elastic_train.orchestrator.restart_policy import (
-    NEEDS_ANOTHER_HOST,
     Failure,
     Reallocate,
     RequestRestore,
@@ -63,7 +62,7 @@ class ReplicaSlot:
     def __init__(self, hosts: SlotHosts, run: RunContext, count_live_others: Callable[[int], int]) -> None:
         """
         Args:
-            count_live_others: counts the slots other than the given one that have not ended.
+            count_live_others: counts the slots other than the given one that stay in the run.
         """
         self.slot = hosts.slot
         self.lifecycle = ReplicaLifecycle()
@@ -79,8 +78,6 @@ class ReplicaSlot:
         """Whether ``scale`` has taken it out of the run. It then ends, once the others have its data."""
         self.has_trained = False
         """Whether it has been in a quorum since it was added."""
-        self.faulty_hosts: set[str] = set()
-        """Those on which a device or an update of it has failed."""
         self._gives_up_start = asyncio.Event()
         """Set if it is removed before its incarnation trains."""
         self.finished = False
@@ -254,6 +251,12 @@ class ReplicaSlot:
             )
             self.host_request = HostRequest(self.slot, self._run, avoid)
 
+    async def withdraw_request(self) -> None:
+        """Stop asking for the next hosts, and give them back if they have come."""
+        if (request := self.host_request) is not None:
+            self.host_request = None
+            await request.withdraw()
+
     def start_successor(self) -> None:
         """Start the next incarnation on the hosts that were granted. This one must train."""
         assert self.host_request is not None
@@ -407,9 +410,7 @@ class ReplicaSlot:
             await successor.abandon()
             self._hosts, self._incarnation_number, self.successor = successor.hosts, successor.incarnation.number, None
             await self._hosts.release(self._incarnation_number, 0.0, failed=False, wait_until_dead=wait_until_dead)
-        if (request := self.host_request) is not None:
-            self.host_request = None
-            await request.withdraw()
+        await self.withdraw_request()
 
     def apply(self, trigger: Trigger) -> None:
         """Apply a lifecycle transition and log it."""
@@ -675,8 +676,6 @@ class ReplicaSlot:
         self._failures.append(failure)
         run.record_failure(failure)
         self._run_attempt.holders.discard(self.slot)
-        if failure.host and failure.cause in NEEDS_ANOTHER_HOST and failure.cause != "host_lost":
-            self.faulty_hosts.add(failure.host)
         if self._is_draining():
             return self._stop_for_drain(failure)
         if self.is_removed:

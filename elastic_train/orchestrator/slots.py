@@ -20,7 +20,7 @@ _MOST_DOUBLINGS = 6
 """Of the pause before a replica that was given up asks for hosts. It may fail on every host."""
 
 
-class Slots:
+class SlotSet:
     """Starts and removes slots, so that the run has the replicas that the user wants."""
 
     def __init__(self, run: RunContext, on_new: Callable[[ReplicaSlot], None]) -> None:
@@ -130,19 +130,19 @@ class Slots:
             self._returning[slot.slot] = asyncio.ensure_future(self._bring_back(slot))
 
     async def _bring_back(self, slot: ReplicaSlot) -> None:
-        """Add a slot again once it gets hosts on which it has not failed. A lost one that answers again will do."""
+        """Add a slot again once it gets hosts that are not faulty. A lost one that answers again will do."""
         while len(self.staying) + len(self._coming) < self.wanted:
             await asyncio.sleep(
                 self._run.config.scheduler.cool_down_s * 2 ** min(self._returns[slot.slot], _MOST_DOUBLINGS)
             )
             self._returns[slot.slot] += 1
-            request, is_used = HostRequest(slot.slot, self._run, slot.faulty_hosts), False
+            request, is_used = HostRequest(slot.slot, self._run, self._run.faulty_hosts), False
             try:
                 await asyncio.wait({request.allocating})
                 if self.is_ending or len(self.staying) + len(self._coming) >= self.wanted:
                     return
                 # Some schedulers avoid a host only while another is free.
-                if request.allocation is not None and slot.faulty_hosts.isdisjoint(request.allocation.host_names):
+                if request.allocation is not None and self._run.faulty_hosts.isdisjoint(request.allocation.host_names):
                     is_used = True
                     self._add(slot.slot, "hosts", request)
                     return

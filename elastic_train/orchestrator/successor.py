@@ -79,8 +79,10 @@ class Successor:
             self.hosts.has_data = True
         return await actor_group.start(self.incarnation)
 
-    async def _emit(self, name: str, t: float | None = None, merge_s: float | None = None, /, **fields: Any) -> None:
+    async def _emit(
+        self, name: str, t: float | None = None, merge_timeout_s: float | None = None, /, **fields: Any
+    ) -> None:
         """Hold back the event with which a start ends, and so the report of a failure that would follow it."""
         self._is_waiting = True
         await self._has_taken_over.wait()
-        await self._slot_emit(name, t, merge_s, **fields)
+        await self._slot_emit(name, t, merge_timeout_s, **fields)

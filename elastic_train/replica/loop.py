@@ -344,8 +344,10 @@ class TrainingLoop:
         self.apply_sync(sync)
         # Stay for one more sync if work was carried over, so that it is not lost, or if no inner step is left.
         stays = sync.carried > 0 or not sync.may_leave or self.step == self.context.schedule.steps
-        if stays or self._has_handed_over(sync):
-            return stays
+        if stays:
+            return True
+        if self._has_handed_over(sync):
+            return False
         return not self.context.replica_group.broadcast_bool(self._drain_request.is_requested)
 
     def _has_handed_over(self, sync: Sync) -> bool:

@@ -18,12 +18,12 @@ from typing import Any, NamedTuple
 import torch
 
 from elastic_train.clock import SystemClock
-from elastic_train.config import EnvironmentProblem, Loaded, RunConfig
+from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.length import STEPS
-from elastic_train.config.live import REPLICAS, with_settings
+from elastic_train.config.live import REPLICAS, ConfigHistory, with_settings
 from elastic_train.diloco.engine import Sync
 from elastic_train.events import EventLog, Record
-from elastic_train.orchestrator.inherited_changes import with_history
+from elastic_train.orchestrator.inherited_changes import inherit
 from elastic_train.orchestrator.manager import OrchestrationManager
 from elastic_train.orchestrator.orphan_wait import await_orphans
 from elastic_train.orchestrator.resume import newest_checkpoint
@@ -114,8 +114,9 @@ class Run:
     """One ``elastic-train run``."""
 
     def __init__(self, settings: Settings, config: RunConfig, folder: DiskPath, checkpoint: Checkpoint | None) -> None:
-        loaded, self._history = with_history(Loaded(config, ()), checkpoint and Path(checkpoint.path), ())
-        self.config = loaded.config
+        self.config, self._history = config, ConfigHistory()
+        if checkpoint is not None:
+            self.config, self._history, _ = inherit(config, checkpoint.info, ())
         self.folder = RunFolder(folder)
         self.controller = ActorProcess("controller", CONTROLLER_HOST)
         self.events: list[Record] = []

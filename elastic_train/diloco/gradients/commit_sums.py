@@ -90,5 +90,7 @@ class CommitSums:
         interval = schedule.sync_every_at(schedule.start(outer_step - 1))
         spike = self._recent.add(number, [replace(quorum.opening.participants[0], loss=loss, labels=1)])
         if spike is not None:
-            good_outer_step = outer_step - (number - spike.good_outer_step) * interval
+            good_outer_step = outer_step
+            for _ in range(number - spike.good_outer_step):
+                good_outer_step -= schedule.sync_every_at(schedule.start(max(0, good_outer_step - 1)))
             self._alerts.report_spike(outer_step, replace(spike, good_outer_step=good_outer_step), interval)

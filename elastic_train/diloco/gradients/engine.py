@@ -161,7 +161,7 @@ class GradientEngine(OuterSync):
         return healed
 
     def run_step(self, train_step: Callable[[], None]) -> None:
-        quorum, own = self._quorum, {self._slot} & {self._hooks.data_slot()}
+        quorum, own = self._quorum, [self._slot] if self._hooks.data_slot() == self._slot else []
         self._runner.train(self._shape.of_slots(own) if quorum is None else quorum.shares[self._slot], quorum)
 
     def step_ended(self, trained: Trained) -> None:

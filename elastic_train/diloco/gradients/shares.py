@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from itertools import islice
 from typing import NamedTuple
 
-_MOST_PARTS = 2
+_MOST_PARTS = 4
 """A replica gets at most about this many parts of a split micro-batch. Smaller ones would use a GPU badly."""
 
 _BITS = 63
@@ -61,8 +61,13 @@ class BatchShape:
         """
         most = min(rows, _MOST_PARTS * replicas // self.replicas) if replicas > self.replicas else 1
         divisors = (parts for parts in range(1, most + 1) if rows % parts == 0)
+        splits = (self.split(self.passes * parts) for parts in divisors)
+        return min(splits, key=lambda shape: shape.largest_share(replicas))
+
+    def largest_share(self, replicas: int) -> float:
+        """Return the part of the batch that the busiest of so many replicas trains."""
         count = self.replicas * self.passes
-        return self.split(self.passes * min(divisors, key=lambda parts: -(-count * parts // replicas) / parts))
+        return -(-count // replicas) / count
 
     def to_ints(self, share: Share, slots: int) -> list[int]:
         """Encode micro-batches of the first ``slots`` slots as one bit each."""

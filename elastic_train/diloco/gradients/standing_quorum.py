@@ -239,8 +239,8 @@ class QuorumOpener:
 
     def _count_suspects(self, attempt: AttemptResult) -> _Suspects:
         """Return on a participant's rank 0 how many of the other replicas may have been killed by their data."""
-        slots = {*range(self._shape.replicas), *self._connections.live.revision.replicas}
-        absent = slots - {other.slot for other in attempt.participants}
+        expected = {*range(self._shape.replicas), *self._connections.live.revision.replicas}
+        absent = expected - {other.slot for other in attempt.participants}
         takes_over = absent and self._connections.config.constant_batch and attempt.is_participant
         suspects = self._connections.peers.fetch_suspects() if takes_over and self._replica_group.rank == 0 else {}
         slots = {slot for slot, number in suspects.items() if slot in absent and number >= self.trained.get(slot, 0)}

@@ -7,12 +7,14 @@ reach each other. A simulated host runs the same program and can fail in the sam
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.scheduler.host_list import MAX_HOSTS
 from elastic_train.futures import loop_time
+from elastic_train.orchestrator import visible_devices
 from elastic_train.orchestrator.addresses import host_address, host_addresses, require_way_back
 from elastic_train.orchestrator.remote_shell import RemoteShell
 from elastic_train.orchestrator.scheduler.host_pool import HostPool
@@ -157,6 +159,11 @@ class ProcessScheduler(WorkerScheduler):
         super().__init__(config, logs, note)
         self._process_count = 0
         self._used_positions: set[int] = set()
+
+    def may_have_hosts(self, avoid: Collection[str] = ()) -> bool:
+        orchestrator, accelerators = self._config.orchestrator, len(visible_devices.find(os.environ).ids)
+        replicas = len(self._used_positions) // orchestrator.hosts_per_replica + 1
+        return not 0 < accelerators < replicas * orchestrator.procs_per_replica
 
     async def _take(self) -> tuple[HostShare, ...]:
         return tuple(self._add_host() for _ in range(self._config.orchestrator.hosts_per_replica))

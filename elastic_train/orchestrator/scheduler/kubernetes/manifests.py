@@ -57,6 +57,7 @@ def manifests(
     *,
     resume: str | None = None,
     left_open: Collection[str] = (),
+    overriding: Collection[str] = (),
     code: bytes = b"",
     monitoring_namespace: str = "monitoring",
     with_namespace: bool = True,
@@ -67,6 +68,7 @@ def manifests(
         name: of the run; the objects are named after it.
         resume: the run or checkpoint to resume, as the pods see it.
         left_open: keys to leave out, so that the controller inherits them from the run that it resumes.
+        overriding: keys whose values hold even if that run has changed them while it trained.
         code: the archive of the user's modules.
         monitoring_namespace: its pods may reach the dashboard's port.
         with_namespace: include the Namespace, which only an administrator of the cluster may apply.
@@ -96,11 +98,14 @@ def manifests(
     code = code if len(code) <= _MOST_CODE else b""
     # The digest is in the Job's pod template, which is immutable, so kubectl refuses another config. The ConfigMap and
     # the run's folder have it too: no controller reads another run's config, or continues its checkpoints.
-    digest = hashlib.blake2b(os.fsencode(f"{text}\0{resume or ''}") + code, digest_size=5).hexdigest()
+    digest = hashlib.blake2b(
+        os.fsencode(f"{text}\0{resume or ''}{''.join(overriding)}") + code, digest_size=5
+    ).hexdigest()
     folder = PurePosixPath(config.job.dump_folder) / f"{object_name.removeprefix(f'{objects.APP}-')}-{digest}"
     # The run takes its name from the file. Kubernetes reserves names that start with two dots.
     file = f"{name if name.isprintable() and not name.startswith('.') else object_name}.toml"
     arguments = [f"{_MOUNT}/{file}", "--run_dir", str(folder), *(("--resume", resume) if resume else ())]
+    arguments += [f"--overriding={key}" for key in overriding]
     items = [{"key": _FILE, "path": file}]
     if code:
         arguments += ["--code", f"{_MOUNT}/{CODE_FILE}"]

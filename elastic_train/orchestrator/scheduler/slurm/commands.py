@@ -97,7 +97,7 @@ _MEANINGS = {
     "Reservation": "the reservation has not begun",
     "Resources": "no nodes are free",
 }
-_FIELD = re.compile(r"(?:^| )(JobState|Reason|ExitCode|NodeList|PreemptTime)=(\S*)")
+_FIELD = re.compile(r"(?:^| )(JobState|Reason|ExitCode|NodeList|PreemptTime|RunTime|TimeLimit)=(\S*)")
 _EXIT = re.compile(r"([0-9]{1,3}):([0-9]{1,3})")
 _HOSTLIST_LIMIT = 100_000
 """Characters of a list of nodes. It becomes one argument of scontrol."""

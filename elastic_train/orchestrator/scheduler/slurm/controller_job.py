@@ -51,7 +51,9 @@ _MARGIN_S = 60.0
 _JOB_ID_VARIABLE = "SLURM_JOB_ID"
 
 
-def describe(config: RunConfig, *, name: str, run_dir: Path | None, resume: Location | None) -> str:
+def describe(
+    config: RunConfig, *, name: str, run_dir: Path | None, resume: Location | None, overriding: Collection[str] = ()
+) -> str:
     """Return the script that :func:`submit` would submit. Nothing is written.
 
     Raises:
@@ -60,7 +62,7 @@ def describe(config: RunConfig, *, name: str, run_dir: Path | None, resume: Loca
     """
     _require_slurm(config)
     config, resume = _resolve_resume(config, resume)
-    return _script(config, name, run_folder.proposed(config, name, run_dir), resume)
+    return _script(config, name, run_folder.proposed(config, name, run_dir), resume, overriding)
 
 
 class SubmittedJob(NamedTuple):
@@ -71,11 +73,18 @@ class SubmittedJob(NamedTuple):
 
 
 def submit(
-    config: RunConfig, *, name: str, run_dir: Path | None, resume: Location | None, left_open: Collection[str] = ()
+    config: RunConfig,
+    *,
+    name: str,
+    run_dir: Path | None,
+    resume: Location | None,
+    left_open: Collection[str] = (),
+    overriding: Collection[str] = (),
 ) -> SubmittedJob:
     """Submit the controller.
 
-    Its run folder gets the config as it is now, without the keys ``left_open``, and the script.
+    Its run folder gets the config as it is now, without the keys ``left_open``, and the script. The keys in
+    ``overriding`` hold even if the resumed run has changed them while it trained.
 
     Raises:
         ConfigError: the scheduler is not SLURM, or the named checkpoint does not match the config.
@@ -86,7 +95,7 @@ def submit(
     config, resume = _resolve_resume(config, resume)
     check_scheduler(config)
     folder = run_folder.reserve(config, name, run_dir)
-    script = _script(config, name, folder, resume)
+    script = _script(config, name, folder, resume, overriding)
     try:
         with (folder / _SCRIPT).open("x", encoding="utf-8", errors="surrogateescape") as file:
             file.write(script)
@@ -132,7 +141,7 @@ def _remove_job_files(folder: Path, name: str) -> None:
         folder.rmdir()
 
 
-def _script(config: RunConfig, name: str, folder: Path, resume: Location | None) -> str:
+def _script(config: RunConfig, name: str, folder: Path, resume: Location | None, overriding: Collection[str]) -> str:
     # The controller needs SLURM's commands, so it runs outside the container that has scheduler.python.
     python = "" if config.scheduler.slurm.container_image else config.scheduler.python
     command = [
@@ -140,6 +149,7 @@ def _script(config: RunConfig, name: str, folder: Path, resume: Location | None)
         str(_config_file(folder, name)),
         *("--run_dir", str(folder)),
         *(("--resume", str(resume.resolve())) if resume else ()),
+        *(f"--overriding={key}" for key in overriding),
     ]
     return controller_script(
         f"elastic-train-{_NOT_IN_A_NAME.sub('-', name)}",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
+from contextlib import nullcontext
 from typing import Any, NamedTuple
 
 import torch
@@ -48,6 +49,8 @@ class GradientAdapter(LoopAdapter):
         self._experts = [module for part in state.model_parts for module in part.modules() if isinstance(module, MoE)]
         self._loaders = {context.incarnation.slot: state.dataloader}
         self._read: dict[int, _SlotStep] = {}
+        self._known_splits: set[int] = set()
+        """The numbers of micro-batches of a slot with which this rank has trained."""
         self._rates: dict[str, float] = {}
 
     def _alive_phase(self) -> Phase:
@@ -80,8 +83,12 @@ class GradientAdapter(LoopAdapter):
         for log_sample in log_calls[number * samples : (number + 1) * samples]:
             log_sample()
         labels = sum(int((tensor != IGNORE_INDEX).sum()) for _, tensor in batches) if self._callbacks.counts_data else 0
-        loss = self._parts.run_pass(batches, self._divisor)
-        self._context.heartbeat.record_progress(self._context.heartbeat.sample().phase)
+        heartbeat = self._context.heartbeat
+        # Another shape compiles the model again, and does so on all replicas at once.
+        with nullcontext() if passes in self._known_splits else heartbeat.during(Phase.FIRST_STEP):
+            loss = self._parts.run_pass(batches, self._divisor)
+        self._known_splits.add(passes)
+        heartbeat.record_progress(heartbeat.sample().phase)
         return PassResult(loss, labels)
 
     def progress(self, slots: Collection[int]) -> torch.Tensor:
