@@ -16,6 +16,7 @@ from elastic_train.orchestrator.actor_group import EmitEvent
 from elastic_train.orchestrator.actor_handle import ReplicaActorLost
 from elastic_train.orchestrator.restart_policy import Failure
 from elastic_train.orchestrator.run_context import RunContext
+from elastic_train.orchestrator.scheduler import Allocation
 from elastic_train.orchestrator.slot import ReplicaSlot, SlotEnd
 from elastic_train.orchestrator.slot_hosts import SlotHosts
 from elastic_train.replica.checkpoint.storage import NotWritten
@@ -130,6 +131,19 @@ class FakeSlot:
     """How many writes find the disk full."""
     finished: bool = False
     last_failure: Failure | None = None
+    is_removed: bool = False
+    has_trained: bool = True
+    allocation: Allocation | None = None
+    host_request: None = None
+    successor: None = None
+
+    @property
+    def stays(self) -> bool:
+        return not (self.is_removed or self.state.is_end)
+
+    @property
+    def allocations(self) -> list[Allocation]:
+        return [] if self.allocation is None else [self.allocation]
 
     async def drain(self, within_s: float) -> None:
         self.drain_requests.append(within_s)

@@ -1,6 +1,7 @@
 """How the ReplicaActors of one replica are driven together. The test plays the actors."""
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -142,12 +143,14 @@ def test_hosts_build_with_the_store_of_rank_0_once_all_are_prepared() -> None:
     play(scenario)
 
 
-def test_earlier_incarnations_are_killed_and_reported_before_the_next_starts() -> None:
+@pytest.mark.parametrize(("is_successor", "reports"), [(False, ["ended 2"]), (True, [])])
+def test_earlier_incarnations_are_killed_and_reported_unless_one_trains_on(is_successor: bool, reports) -> None:
     async def scenario() -> None:
         replica = Replica()
-        asking = asyncio.ensure_future(replica.actor_group.start(replica.incarnation))
+        incarnation = replace(replica.incarnation, is_successor=is_successor)
+        asking = asyncio.ensure_future(replica.actor_group.start(incarnation))
         await until(lambda: bool(replica.actors[1].calls_to("prepare")))
-        assert replica.trace == ["a kill_earlier_incarnations", "b kill_earlier_incarnations", "ended 2"]
+        assert replica.trace == ["a kill_earlier_incarnations", "b kill_earlier_incarnations", *reports]
         asking.cancel()
         await asyncio.wait({asking})
 

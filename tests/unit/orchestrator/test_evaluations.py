@@ -11,6 +11,8 @@ import pytest
 
 from elastic_train.clock import SystemClock
 from elastic_train.config import DilocoConfig, OrchestratorConfig, RunConfig, TrainingConfig, ValidationConfig
+from elastic_train.diloco.revision import LiveConfig
+from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.events import EventLog, read_all
 from elastic_train.orchestrator.evaluations import EvaluationLedger, Evaluations
 from elastic_train.orchestrator.run_attempt import RunAttempt, StartBarrier
@@ -23,6 +25,7 @@ CONFIG = RunConfig(
     orchestrator=OrchestratorConfig(replicas=3),
     validation=ValidationConfig(enable=True, freq=20),
 )
+LIVE = LiveConfig(CONFIG, OuterSchedule.of(CONFIG))
 DEATH = ReplicaFailure(cause="signal", rank=0, step=0, error="killed")
 NAMES = {"commit": "sync_committed", "died": "failure_detected", "healed": "heal_finished", "left": "replica_left"}
 OTHER_FIELDS = {"incarnation": 0, "participants": [0, 1, 2], "tokens": 8, "cause": "signal"}
@@ -51,7 +54,7 @@ def apply_story(ledger: EvaluationLedger, story: str) -> EvaluationLedger:
     ],
 )
 def test_no_evaluation_is_requested_while_its_evaluator_lives_or_has_made_it(story: str) -> None:
-    ledger = apply_story(EvaluationLedger(CONFIG), story)
+    ledger = apply_story(EvaluationLedger(lambda: LIVE), story)
 
     assert ledger.is_idle
     assert ledger.take_request() is None
@@ -70,7 +73,7 @@ def test_no_evaluation_is_requested_while_its_evaluator_lives_or_has_made_it(sto
     ],
 )
 def test_a_lost_evaluation_is_asked_of_one_replica_that_has_the_model(story: str) -> None:
-    ledger = apply_story(EvaluationLedger(CONFIG), f"2 commit 2, {story}")
+    ledger = apply_story(EvaluationLedger(lambda: LIVE), f"2 commit 2, {story}")
 
     assert not ledger.is_idle
     assert ledger.take_request() == (0, 2)
@@ -80,7 +83,7 @@ def test_a_lost_evaluation_is_asked_of_one_replica_that_has_the_model(story: str
 
 @pytest.mark.parametrize("made_up", ["0 validated 2", "0 commit 3, 0 validated 3"])
 def test_nothing_more_is_expected_of_a_replica_that_has_made_an_evaluation_up(made_up: str) -> None:
-    ledger = apply_story(EvaluationLedger(CONFIG), "0 commit 2, 2 commit 2, 1 died")
+    ledger = apply_story(EvaluationLedger(lambda: LIVE), "0 commit 2, 2 commit 2, 1 died")
     assert ledger.take_request() == (0, 2)
     assert [slot for slot in range(3) if ledger.is_expected_of(slot)] == [0]
 
@@ -88,7 +91,7 @@ def test_nothing_more_is_expected_of_a_replica_that_has_made_an_evaluation_up(ma
 
 
 def test_third_replica_is_asked_if_the_second_dies_and_a_later_evaluation_may_substitute() -> None:
-    ledger = apply_story(EvaluationLedger(CONFIG), "0 commit 2, 1 died, 1 healed 2")
+    ledger = apply_story(EvaluationLedger(lambda: LIVE), "0 commit 2, 1 died, 1 healed 2")
     assert ledger.take_request() == (0, 2)
 
     assert apply_story(ledger, "0 died").take_request() is None
@@ -99,7 +102,7 @@ def test_third_replica_is_asked_if_the_second_dies_and_a_later_evaluation_may_su
 
 
 def test_retries_of_a_fatal_evaluation_are_bounded_and_spare_the_last_holder() -> None:
-    ledger = apply_story(EvaluationLedger(CONFIG), "0 commit 2, 2 commit 2, 1 died")
+    ledger = apply_story(EvaluationLedger(lambda: LIVE), "0 commit 2, 2 commit 2, 1 died")
     assert ledger.take_request() == (0, 2)
 
     assert apply_story(ledger, "0 died").take_request() is None
@@ -109,7 +112,7 @@ def test_retries_of_a_fatal_evaluation_are_bounded_and_spare_the_last_holder() -
 
 
 def test_a_restore_forgets_what_is_trained_again() -> None:
-    ledger = apply_story(EvaluationLedger(CONFIG), "0 commit 2, 1 died, 2 commit 4, 2 validated 4")
+    ledger = apply_story(EvaluationLedger(lambda: LIVE), "0 commit 2, 1 died, 2 commit 4, 2 validated 4")
 
     ledger.apply({"event": "run_restored", "outer_step": 2, "inner_step": 20, "replicas": [0, 1, 2]})
 
@@ -152,7 +155,7 @@ def test_the_start_is_evaluated_once_before_any_replica_goes_on(
     log: EventLog, tmp_path: Path, deaths: int, expected: object
 ) -> None:
     async def start() -> list[Any]:
-        evaluations, attempt = Evaluations(CONFIG, log), RunAttempt(barrier=StartBarrier(5))
+        evaluations, attempt = Evaluations(CONFIG, log, lambda: LIVE), RunAttempt(barrier=StartBarrier(5))
 
         async def ready(slot: int) -> Any:
             return await evaluations.evaluate_start(Replica(log, slot, dies=slot < deaths), attempt) or logged(tmp_path)
@@ -163,7 +166,7 @@ def test_the_start_is_evaluated_once_before_any_replica_goes_on(
 
 
 def test_the_newest_state_is_evaluated_at_the_end_by_one_that_lives(log: EventLog, tmp_path: Path) -> None:
-    evaluations = Evaluations(CONFIG, log)
+    evaluations = Evaluations(CONFIG, log, lambda: LIVE)
     holders = [Replica(log, 0, 6), Replica(log, 1, 7, dies=True), Replica(log, 2, 7)]
 
     asyncio.run(evaluations.evaluate_end(holders, first_outer_step=7))

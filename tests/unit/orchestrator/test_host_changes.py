@@ -9,12 +9,13 @@ import pytest
 
 from elastic_train.config import OrchestratorConfig, RecoveryConfig, RunConfig, SchedulerConfig
 from elastic_train.lifecycle import ReplicaState
-from elastic_train.orchestrator import host_changes
+from elastic_train.orchestrator import moves
 from elastic_train.orchestrator.host_changes import HostChanges
-from elastic_train.orchestrator.scheduler import Allocation, worker_link, worker_scheduler
+from elastic_train.orchestrator.moves import Moves
+from elastic_train.orchestrator.scheduler import worker_link, worker_scheduler
 from elastic_train.orchestrator.scheduler.ssh import SshScheduler
 from tests.support.other_code import GREETING
-from tests.support.scene import Scene, play
+from tests.support.scene import FakeSlot, Scene, play
 from tests.support.waiting import let_tasks_run
 
 A, B, C, D = (f"127.0.0.{number}" for number in range(11, 15))
@@ -25,15 +26,17 @@ WORKER = shlex.join(["sh", "-c", f"echo {GREETING}; echo listening 1; cat > /dev
 def without_monarch(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(worker_link.WorkerLink, "attach", lambda *_: None)
     monkeypatch.setattr(worker_scheduler, "authority_of", lambda _: None)
-    monkeypatch.setattr(host_changes, "_POLL_S", 0.0)
+    monkeypatch.setattr(moves, "_POLL_S", 0.0)
 
 
 class HostsScene(Scene):
-    """Two replicas, and room for one on each host."""
+    """Two replicas that leave without a successor, and room for one on each host."""
 
     def __init__(self, folder: Path, *hosts: str, hosts_per_replica: int = 1) -> None:
         config = RunConfig(
-            orchestrator=OrchestratorConfig(advertise_host="127.0.0.1", hosts_per_replica=hosts_per_replica),
+            orchestrator=OrchestratorConfig(
+                advertise_host="127.0.0.1", hosts_per_replica=hosts_per_replica, successor_timeout_s=0.0
+            ),
             scheduler=SchedulerConfig(kind="ssh", hosts=hosts, replicas_per_host=1, ssh_command=WORKER),
         )
         self.scheduler = SshScheduler(config, folder, lambda text: self.run.log.emit("note", text=text))
@@ -41,28 +44,28 @@ class HostsScene(Scene):
         self.run.run_attempt.holders.update({0, 1})
         for slot in self.slots:
             slot.is_slow = True
-        self.allocations: dict[int, Allocation] = {}
+        self.moves = Moves(self.run, self.slots)
         self.changes = HostChanges(self.run, self.slots)
 
     async def __aenter__(self) -> "HostsScene":
         for slot in (0, 1):
             await self.allocate(slot)
-        self._emptying = asyncio.ensure_future(self.changes.keep_draining_removed_hosts())
+        self._emptying = asyncio.ensure_future(self.moves.keep_moving())
         return self
 
     async def __aexit__(self, *_: object) -> None:
         self._emptying.cancel()
-        for slot in list(self.allocations):
-            await self.release(slot)
+        for slot in self.slots:
+            if slot.allocation is not None:
+                await self.release(slot.slot)
 
     async def allocate(self, slot: int) -> list[str]:
-        self.allocations[slot] = allocation = await self.scheduler.allocate(f"replica_{slot}")
-        self.run.log.emit("allocation_granted", replica=slot, hosts=allocation.host_names)
+        self.slots[slot].allocation = allocation = await self.scheduler.allocate(f"replica_{slot}")
         return allocation.host_names
 
     async def release(self, slot: int) -> None:
-        await self.scheduler.release(self.allocations.pop(slot))
-        self.run.log.emit("allocation_requested", replica=slot)
+        await self.scheduler.release(self.slots[slot].allocation)
+        self.slots[slot].allocation = None
 
     async def ask(self, add: str = "", remove: str = "") -> dict[str, Any]:
         return await self.changes.answer({"add": add.split(), "remove": remove.split()})
@@ -109,9 +112,9 @@ def test_the_last_holder_stays_until_another_has_the_state(tmp_path: Path) -> No
 def test_the_last_holder_stays_if_the_run_could_not_be_restored(tmp_path: Path) -> None:
     scene = HostsScene(tmp_path, A, B)
     scene.slots[1].state = ReplicaState.FAILED
-    assert scene.changes._may_leave(scene.slots[0])
+    assert scene.moves._may_leave(scene.slots[0])
     scene.run.config = RunConfig(recovery=RecoveryConfig(restores=0))
-    assert not scene.changes._may_leave(scene.slots[0])
+    assert not scene.moves._may_leave(scene.slots[0])
 
 
 def test_the_last_holder_leaves_if_it_has_the_hosts_that_another_needs(tmp_path: Path) -> None:
@@ -147,6 +150,45 @@ def test_a_host_that_is_added_again_keeps_its_replicas_share(tmp_path: Path) -> 
             assert (await scene.ask(add=A))["ok"]
             await scene.release(1)
             assert await scene.allocate(1) == [B]
+
+    play(scenario)
+
+
+@pytest.mark.parametrize(
+    ("add", "remove", "waits", "replicas"), [(f"{C} {D}", "", 0, 4), (f"{C} {D}", "", 1, 4), (f"{C} {D}", A, 0, None)]
+)
+def test_added_hosts_come_with_the_scale_that_would_use_them(tmp_path: Path, add, remove, waits, replicas) -> None:
+    async def scenario() -> None:
+        async with HostsScene(tmp_path, A, B) as scene:
+            scene.slots += [FakeSlot(2, scene.run, 0)] * waits
+            _, _, advice = (await scene.ask(add, remove))["text"].partition("`elastic-train scale --replicas ")
+            assert advice == (f"{replicas}` would train on all hosts" if replicas else "")
+
+    play(scenario)
+
+
+def test_a_host_for_a_waiting_replica_needs_no_scale_and_a_removed_replica_does_not_wait(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with HostsScene(tmp_path, A, B) as scene:
+            scene.slots += [FakeSlot(2, scene.run, 0), FakeSlot(3, scene.run, 0, is_removed=True)]
+            reply = await scene.ask(add=C)
+            assert (reply["text"], reply["waiting"]) == (f"added {C}", [2])
+
+    play(scenario)
+
+
+def test_an_allocation_waits_for_a_host_that_it_need_not_avoid(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with HostsScene(tmp_path, A, B, C) as scene:
+            scheduler = scene.scheduler
+            assert [scheduler.may_have_hosts(avoid) for avoid in ([], [A], [C])] == [True, True, False]
+            waiting = asyncio.ensure_future(scheduler.allocate_avoiding("replica_0", [C]))
+            await let_tasks_run()
+            assert "replica_0 waits for a free host" in scene.notes
+            await scene.ask(add=D)
+            allocation = await waiting
+            assert allocation.host_names == [D]
+            await scheduler.release(allocation)
 
     play(scenario)
 

@@ -173,7 +173,8 @@ def test_restarted_registry_keeps_its_membership(make_scene: MakeScene) -> None:
             replica.register(0, 4, ["http://a:1"])
             replica.report_ended(1, 2)
             for slot in (3, 1):
-                assert scene.run.registry_client.report_retired(slot)
+                scene.run.changes.vacate(slot)
+            assert await asyncio.to_thread(scene.run.registry_client.refresh, WAIT_S)
             await until(
                 lambda: scene.run.registry_client.membership.peers and scene.run.registry_client.membership.ended
             )
@@ -181,7 +182,7 @@ def test_restarted_registry_keeps_its_membership(make_scene: MakeScene) -> None:
             scene.processes[0].end(KILLED)
             await until(has_started(scene, 2))
             assert scene.started[1][1].membership == known
-            assert known.retired == (3, 1)
+            assert {number: change.vacated for number, change in known.run_changes.items()} == {1: (3,), 2: (1,)}
             newcomer = RegistryClient(scene.run.registry, scene.run.token)
             assert newcomer.fetch_membership() == known
             assert newcomer.membership.is_dead(1, 2)

@@ -15,6 +15,7 @@ from elastic_train.lighthouse.members import Member
 from elastic_train.orchestrator.actor_group import ReplicaActorGroup
 from elastic_train.orchestrator.manager import OrchestrationManager
 from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals
+from elastic_train.orchestrator.scheduler import Allocation, Host
 from elastic_train.orchestrator.slot import SlotEnd
 from elastic_train.replica.incarnation import TrainResult
 from tests.support.contexts import context_in
@@ -32,6 +33,7 @@ def request_drain(folder: Path, replica: int, state: ReplicaState) -> tuple[dict
     manager = OrchestrationManager(context, "run")
     for slot in manager._slots:
         slot.lifecycle = ReplicaLifecycle(state)
+        slot._hosts.use(Allocation(name="replica", hosts=(Host(name="localhost", mesh=None, address="127.0.0.1"),)))
 
     async def answer() -> dict[str, Any]:
         try:
@@ -148,8 +150,9 @@ def test_draining_replica_may_finish_after_the_first_has(tmp_path: Path) -> None
             looked.set()
 
         manager._merge_all = look  # type: ignore[method-assign]
-        tasks = {asyncio.ensure_future(first()): finished_slot, asyncio.ensure_future(second()): draining_slot}
-        following = asyncio.ensure_future(manager._wait_for_slots(tasks))
+        manager._slot_set.track(asyncio.ensure_future(first()), finished_slot)
+        manager._slot_set.track(asyncio.ensure_future(second()), draining_slot)
+        following = asyncio.ensure_future(manager._wait_for_slots())
         await asyncio.wait_for(looked.wait(), END_S)
         going_on.set()
         end = await asyncio.wait_for(following, END_S)

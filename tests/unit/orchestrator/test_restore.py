@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from elastic_train.config import RunConfig
+from elastic_train.config.live import with_settings
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.lighthouse.members import Holdings
 from elastic_train.orchestrator.restart_policy import Failure, RequestRestore
@@ -19,7 +20,7 @@ from elastic_train.replica.checkpoint.completion import finish
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
 from elastic_train.replica.checkpoint.storage import Checkpoint, training_identity
 from tests.support.scene import FakeSlot, Scene, play
-from tests.support.waiting import until
+from tests.support.waiting import let_tasks_run, until
 
 SLOTS = 2
 END_S = 20
@@ -393,3 +394,37 @@ def test_advice_on_a_missing_checkpoint_fits_the_config(
 ) -> None:
     changed = {section: dataclasses.replace(getattr(CONFIG, section), **changes)}
     assert words in last_checkpoint(dataclasses.replace(CONFIG, **changed), tmp_path, None)[1]
+
+
+def test_a_restore_has_the_runs_changes_and_does_not_wait_for_a_removed_replica(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        scene = RestoreScene(tmp_path)
+        scene.write_checkpoint(1)
+        scene.start_restorer()
+        first = await scene.begin()
+        scene.run.changes.shrink([1], 1)
+        scene.slots[1].is_removed = True
+        scene.fail_all()
+        await wait_until_ended(first)
+        await scene.run.run_attempt.barrier.arrive(0)
+        assert scene.run.changes.start.replicas == (0,)
+
+    play(scenario)
+
+
+@pytest.mark.parametrize(("min_replicas", "is_awaited"), [(1, False), (2, True)])
+def test_a_restore_waits_for_a_new_replicas_hosts_only_if_it_is_needed(tmp_path, min_replicas, is_awaited) -> None:
+    async def scenario() -> None:
+        scene = RestoreScene(tmp_path)
+        scene.run.config = with_settings(CONFIG, {"lighthouse.min_replicas": min_replicas})
+        scene.write_checkpoint(1)
+        scene.start_restorer()
+        first = await scene.begin()
+        scene.slots[1].has_trained = False
+        scene.fail_all()
+        await wait_until_ended(first)
+        arriving = asyncio.ensure_future(scene.run.run_attempt.barrier.arrive(0))
+        await let_tasks_run()
+        assert arriving.done() != is_awaited
+
+    play(scenario)

@@ -15,7 +15,7 @@ from elastic_train.config import (
     TrainingConfig,
     to_toml,
 )
-from elastic_train.orchestrator.resume import find_checkpoint
+from elastic_train.orchestrator.resume import find_checkpoint, resume_notes
 from elastic_train.replica.checkpoint.completion import finish
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
 from elastic_train.replica.checkpoint.storage import training_identity
@@ -88,7 +88,6 @@ def test_a_checkpoint_of_weights_alone_is_refused_or_skipped_with_advice(tmp_pat
     ("other", "words"),
     [
         (config(steps=40), "is of step 40 and training.steps is 40: raise training.steps"),
-        (config(sync_every=10), "diloco.sync_every / diloco.fragments was 20 and is 10"),
         (config(engine="torchft"), '--resume needs diloco.engine = "elastic", not "torchft"'),
     ],
 )
@@ -99,6 +98,31 @@ def test_a_config_that_cannot_continue_from_the_checkpoint_is_refused(
 
     with pytest.raises(ConfigError, match=words):
         find_checkpoint(other, tmp_path)
+
+
+def interval_notes(resuming: RunConfig, run_dir: Path) -> list[str]:
+    checkpoint, _ = find_checkpoint(resuming, run_dir)
+    return [note for note in resume_notes(resuming, run_dir, checkpoint, ()) if "every" in note]
+
+
+@pytest.mark.parametrize(
+    ("diloco", "notes"),
+    [
+        ({"sync_every": 10}, ["the replicas synced every 20 steps, and from now on every 10"]),
+        ({"sync_every_from_step": {"41": 10}}, []),
+        (
+            {"sync_every_from_step": {"40": 10}},
+            [
+                "the replicas synced every 20 steps, and from now on every 10",
+                "diloco.sync_every_from_step has replaced diloco.sync_every = 20 by 10",
+            ],
+        ),
+    ],
+)
+def test_another_interval_is_accepted_with_a_note(tmp_path: Path, diloco: dict[str, Any], notes: list[str]) -> None:
+    left_by_a_run(tmp_path, step=40, outer_step=2)
+
+    assert interval_notes(config(**diloco), tmp_path) == notes
 
 
 @pytest.mark.parametrize("is_released", [False, True])
@@ -115,8 +139,10 @@ def test_a_checkpoint_after_a_short_last_interval_is_accepted(tmp_path: Path, is
     checkpoint, skip_reasons = find_checkpoint(config(steps=200, sync_every=30), tmp_path)
 
     assert (checkpoint.path, skip_reasons) == (last, [])
-    with pytest.raises(ConfigError, match="was 30 and is 25"):
-        find_checkpoint(config(steps=200, sync_every=25), tmp_path)
+    assert interval_notes(config(steps=200, sync_every=30), tmp_path) == []
+    assert interval_notes(config(steps=200, sync_every=25), tmp_path) == [
+        "the replicas synced every 30 steps, and from now on every 25"
+    ]
 
 
 @pytest.mark.parametrize(

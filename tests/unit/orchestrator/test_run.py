@@ -12,6 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from elastic_train.config import EnvironmentProblem, RunConfig, SchedulerConfig, load_config
+from elastic_train.config.live import ConfigHistory
 from elastic_train.orchestrator import addresses, run
 from elastic_train.orchestrator.run import _with_seed
 from elastic_train.release import code_digest, full_version
@@ -120,7 +121,9 @@ def test_the_imports_go_on_while_orphans_write(tmp_path: Path, monkeypatch: pyte
     monkeypatch.setattr(run, "await_orphans", await_orphans)
     view: Any = SimpleNamespace(show_progress=seen.append)
     with pytest.raises(EnvironmentProblem, match="no such run folder"):
-        run._check_and_run(RunConfig(), (), "run", tmp_path / "run", tmp_path / "none", view, None, b"", None)
+        run._check_and_run(
+            RunConfig(), (), "run", tmp_path / "run", tmp_path / "none", view, None, b"", None, ConfigHistory()
+        )
     assert seen == ["waiting", "imports", "still waiting"]
     assert not (tmp_path / "run").exists()
 
@@ -142,12 +145,12 @@ def test_a_run_notes_its_code_before_it_checks_or_prepares_anything(monkeypatch:
 def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
     """Checks and prepares a run of an example. Returns the config and the notes that its manager would get."""
 
-    async def manage(config: RunConfig, data: Any, code: bytes, notes: tuple[str, ...], *_: Any) -> Any:
+    async def manage(config: RunConfig, history: Any, data: Any, code: bytes, notes: tuple[str, ...], *_: Any) -> Any:
         return config, "\n".join(notes)
 
     for name in ("serving_if_slow", "_run_fork_server", "stderr_to", "relayed_console", "keep_segments"):
         monkeypatch.setattr(run, name, lambda *_: nullcontext())
-    for name in ("choose_temporary_folder", "bypass_proxy", "monarch_env.configure"):
+    for name in ("choose_temporary_folder", "bypass_proxy", "raise_open_file_limit", "monarch_env.configure"):
         monkeypatch.setattr(f"elastic_train.orchestrator.run.{name}", lambda *_: "")
     monkeypatch.setattr(run, "_run", manage)
 

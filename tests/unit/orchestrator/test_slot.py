@@ -255,7 +255,7 @@ def test_leaving_replica_writes_unless_its_commit_is_safe(
         run_attempt = scene.run.run_attempt
         run_attempt.outer_steps[1] = peer_step
         run_attempt.leaving.update([1] * peer_leaves)
-        scene.actors.emit("checkpoint_saved", outer_step=stored, resumable=True)
+        scene.actors.emit("checkpoint_saved", outer_step=stored, inner_step=10 * stored, path="", resumable=True)
         scene.actors.emit("sync_committed", outer_step=2)
         scene.actors.end_training(TrainResult.LEFT)
         await until(lambda: "close" in scene.actors.calls)
@@ -512,7 +512,7 @@ def test_leaving_replica_finishes_its_periodic_checkpoint_unless_a_later_one_exi
         task = await scene.start_training()
         scene.run.run_attempt.outer_steps[1] = 2
         scene.actors.background_write = asyncio.Event()
-        scene.actors.emit("checkpoint_saved", outer_step=stored, resumable=True)
+        scene.actors.emit("checkpoint_saved", outer_step=stored, inner_step=10 * stored, path="", resumable=True)
         scene.actors.emit("sync_committed", outer_step=2)
         scene.actors.end_training(TrainResult.LEFT)
         await until(lambda: len(scene.actors.calls) > 2)

@@ -4,6 +4,7 @@ import asyncio
 import subprocess
 import sys
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,7 @@ from elastic_train.orchestrator.scheduler import Allocation, Host, Scheduler
 from elastic_train.replica.health.failure import ProcessEnd
 from tests.support.clocks import ManualClock
 from tests.support.identities import TOKEN
-from tests.support.scene import END_S, SlotScene, play
+from tests.support.scene import END_S, KILLED, SlotScene, play
 from tests.support.waiting import until
 
 SILENCE_S = 10.0
@@ -131,12 +132,25 @@ def test_replica_on_a_lost_host_is_reported_as_ended_only_after_its_lease(
         assert (failure["cause"], failure["detect_s"], failure["host"]) == ("host_lost", SILENCE_S, "a")
         events_before = read_all(scene.run.folder.events)
 
-        await scene.slot.shut_down(failed=True, wait_until_dead=wait_until_dead)
+        await scene.slot.shut_down(wait_until_dead=wait_until_dead)
 
         # 25 s until it ends itself and 2 s more, of which 10 have passed.
-        assert scheduler.released == [(True, within_s)]
+        assert scheduler.released == [(False, within_s)]
         assert scheduler.ended_at_release == [{}]
         assert ended_incarnations(registry) == ended
         assert read_all(scene.run.folder.events) == events_before
+
+    play(scenario)
+
+
+def test_a_lost_host_is_released_as_failed_after_its_lease(tmp_path: Path, registry: RegistryServer) -> None:
+    async def scenario() -> None:
+        clock, scheduler = ManualClock(), RemoteScheduler(RegistryClient(registry.url, TOKEN))
+        scene = await in_incarnation(0, tmp_path, registry, clock=clock, scheduler=scheduler)
+        scene.actors.last_heartbeat_at = clock.monotonic()
+        clock.advance(SILENCE_S)
+        scene.actors.end_training(replace(KILLED, cause="host_lost"))
+        await until(lambda: scene.actors.calls.count("train") == 2)
+        assert (scheduler.released, scheduler.ended_at_release) == ([(True, 17.0)], [{}])
 
     play(scenario)

@@ -1,6 +1,7 @@
 """What is made of a batch system's answers; its hosts are connections that say what a worker says."""
 
 import asyncio
+import math
 import threading
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -23,6 +24,7 @@ from elastic_train.orchestrator.scheduler.queue import (
 )
 from elastic_train.release import full_version
 from tests.support.other_code import GREETING, WITHOUT_TLS
+from tests.support.scene import play
 from tests.support.waiting import until
 
 TIMEOUT_S = 60.0
@@ -561,3 +563,56 @@ def test_only_a_host_that_an_operator_has_marked_is_leaving() -> None:
             return [scheduler.is_leaving(host) for host in ("node0", "node1")], list(notes)
 
     assert asyncio.run(scenario()) == ([False, True], ["node1 is to be emptied (new kernel): its replica leaves"])
+
+
+@pytest.mark.parametrize(("can_avoid", "avoided"), [(True, ("node0", "node7")), (False, ())])
+def test_a_job_leaves_out_the_hosts_to_avoid_beside_the_failed_ones(can_avoid: bool, avoided: tuple[str, ...]) -> None:
+    async def scenario() -> None:
+        queue = Scripted(RUNNING)
+        queue.can_avoid = can_avoid
+        async with scheduler_of(queue, []) as scheduler:
+            await scheduler.release(await scheduler.allocate("replica_0"), failed=True)
+            assert scheduler.may_have_hosts(["node7"])
+            await scheduler.allocate_avoiding("replica_0", ["node7"])
+        assert queue.requests[1].avoid == avoided
+
+    play(scenario)
+
+
+def test_a_pending_job_keeps_its_place_in_the_queue_while_it_avoids_a_host() -> None:
+    async def scenario() -> None:
+        queue = Scripted(PENDING, PENDING, PENDING, RUNNING)
+        async with scheduler_of(queue, []) as scheduler:
+            await scheduler.allocate_avoiding("replica_0", ["node7"])
+        assert [request.avoid for request in queue.requests] == [("node7",)]
+
+    play(scenario)
+
+
+@pytest.mark.parametrize(("left_s", "ends_soon"), [(1000.0, [False, True]), (math.inf, [False, False])])
+def test_a_job_ends_soon_after_three_quarters_of_its_time(monkeypatch, left_s: float, ends_soon: list[bool]) -> None:
+    answers: list[float | Exception] = [QueueUnreachable("away"), left_s]
+    polls: list[object] = []
+
+    class Limited(Scripted):
+        def leaving(self, hosts):
+            polls.append(hosts)
+            return {}
+
+        def seconds_left(self, job):
+            if isinstance(answer := answers.pop(0), Exception):
+                raise answer
+            return answer
+
+    async def scenario() -> None:
+        monkeypatch.setattr(batch, "loop_time", lambda: 0.0)
+        async with scheduler_of(Limited(RUNNING), []) as scheduler:
+            allocation = await scheduler.allocate("replica_0")
+            assert not scheduler.ends_soon(allocation)
+            # It asks until it has an answer, and then no more.
+            await until(lambda: len(polls) > 3)
+            for now, expected in zip((749.0, 750.0), ends_soon, strict=True):
+                monkeypatch.setattr(batch, "loop_time", lambda now=now: now)
+                assert scheduler.ends_soon(allocation) == expected
+
+    play(scenario)

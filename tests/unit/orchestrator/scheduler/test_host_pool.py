@@ -56,3 +56,11 @@ def test_avoiding_a_failed_host_leaves_room_for_all_replicas_of_two_hosts() -> N
     assert taken[0] == "b0 c0"
     assert "-" not in taken[:3]
     assert taken[3] == "-"
+
+
+def test_hosts_to_avoid_are_not_taken_even_if_the_others_have_failed() -> None:
+    hosts = HostPool(["a", "b", "c"], replicas_per_host=2, cool_down_s=60.0)
+    hosts.give_back(*hosts.take(0.0), failed=True, now=1.0)
+    assert [hosts.has_room(2, avoid) for avoid in (["b"], ["b", "c"])] == [True, False]
+    assert hosts.take(2.0, 2, avoid=["b", "c"]) == ()
+    assert {share.host for share in hosts.take(2.0, 2, avoid=["b"])} == {"a", "c"}

@@ -1,5 +1,7 @@
 """Lines of `scontrol --oneliner show job`, with most of their fields left out."""
 
+import math
+
 import pytest
 
 from elastic_train.orchestrator.scheduler.queue import JobPhase, QueueUnreachable
@@ -55,3 +57,18 @@ def test_a_preempted_job_is_named_so_while_it_is_cleaned_up() -> None:
 def test_an_unknown_state_or_invalid_node_list_raises_unreachable(text: str) -> None:
     with pytest.raises(QueueUnreachable, match="scontrol printed"):
         parse_job(text)
+
+
+@pytest.mark.parametrize(
+    ("times", "left_s"),
+    [
+        ("RunTime=00:10:30 TimeLimit=01:00:00", 2970),
+        ("RunTime=00:00:00 TimeLimit=1-00:00:00", 86400),
+        ("RunTime=01:00:05 TimeLimit=01:00:00", -5),
+        ("RunTime=INVALID TimeLimit=01:00:00", 3600),
+        ("RunTime=00:10:30 TimeLimit=UNLIMITED", math.inf),
+        ("RunTime=00:10:30 TimeLimit=Partition_Limit", math.inf),
+    ],
+)
+def test_a_running_job_has_the_time_until_its_limit(times: str, left_s: float) -> None:
+    assert parse_job(line("RUNNING", nodes="n1").replace("PreemptTime", f"{times} PreemptTime")).left_s == left_s

@@ -192,7 +192,7 @@ def test_the_named_step_holds_until_the_job_has_a_checkpoint(tmp_path, monkeypat
     (given / "config.toml").write_text("[diloco]\nouter_lr = 0.321\n", encoding="utf-8")
     began = []
 
-    def train(loaded, name, run_dir, resume, job, verbose):
+    def train(loaded, history, name, run_dir, resume, job, verbose):
         began.append((resume.name, loaded.config.checkpoint.load_step, loaded.config.diloco.outer_lr))
         assert "as in the resumed run: diloco.outer_lr = 0.321" in "".join(loaded.notes)
         job.write(create_run(run_dir))
@@ -293,7 +293,7 @@ def test_a_finished_run_is_not_trained_again(
         save(latest, replace(FACTS, step=step))
     trained = []
     monkeypatch.setattr(
-        train_commands, "_train", lambda loaded, name, run_dir, *_, verbose: trained.append(run_dir) or 0
+        train_commands, "_train", lambda loaded, history, name, run_dir, *_, verbose: trained.append(run_dir) or 0
     )
 
     with pytest.raises(SystemExit) as ended:

@@ -1,6 +1,7 @@
 """The queue against programs that stand for SLURM's: each call takes the next answer, the last for ever."""
 
 import json
+import math
 import os
 import re
 import subprocess
@@ -269,3 +270,15 @@ def test_a_job_that_is_preempted_is_told_from_one_that_is_cancelled(cluster) -> 
         (1, "", "slurm_load_jobs error: Invalid job id specified"),
     )
     assert [commands.is_preempted("5") for _ in range(3)] == [True, False, False]
+
+
+def test_a_job_may_train_until_it_is_warned_of_its_time_limit(cluster, queue_of) -> None:
+    running = "JobId=5 JobState=RUNNING Reason=None RunTime=00:10:00 TimeLimit=01:00:00 NodeList=n1\n"
+    cluster.answer(
+        "scontrol", (0, running, ""), (1, "", "slurm_load_jobs error: Invalid job id specified"), (1, "", AWAY)
+    )
+    queue = queue_of(time_limit="01:00:00")
+    (warning_s,) = re.findall(r"--signal=\S*@(\d+)", queue.describe(job_request()))
+    assert [queue.seconds_left("5"), queue.seconds_left("5")] == [pytest.approx(3000 - int(warning_s), abs=1), math.inf]
+    with pytest.raises(QueueUnreachable):
+        queue.seconds_left("5")
