@@ -1,0 +1,415 @@
+"""A replica moves to other hosts, its successor first. Each scene also checks that all hosts are given back."""
+
+from pathlib import Path
+
+import pytest
+
+from elastic_train.config.live import REPLICAS
+from elastic_train.lifecycle import ReplicaState
+from elastic_train.orchestrator.actor_handle import ReplicaActorLost
+from elastic_train.orchestrator.moves import Moves
+from elastic_train.orchestrator.run_attempt import RunAttempt, StartBarrier
+from elastic_train.orchestrator.scheduler import Allocation, Host
+from elastic_train.replica.health.failure import ProcessEnd
+from tests.support.live_scene import DEVICE_ERROR, LiveScene
+from tests.support.scene import END_S, KILLED, Scene, play
+from tests.support.waiting import until
+
+TIMEOUT_S = 120.0
+LEAVES_FIRST = "replica 0 leaves at its next sync, and is then started again"
+
+
+async def draining(scene: LiveScene) -> list[int]:
+    await scene.settle()
+    return scene.in_state(ReplicaState.DRAINING)
+
+
+async def until_asked_to_leave(scene: LiveScene, host: str) -> None:
+    await until(lambda: "leave" in scene.on(host).calls)
+
+
+async def hold_successor(scene: LiveScene) -> None:
+    """Drain replica 0, and wait until its successor is in the middle of its start."""
+    scene.may_start.clear()
+    await scene.drain(0)
+    await until(lambda: scene.replicas[-1].calls == ["start"])
+
+
+def test_a_drained_replica_trains_until_its_successor_is_ready(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path, "ab") as scene:
+            scene.may_start.clear()
+            assert "trains on until its successor is ready" in (await scene.drain(0))["text"]
+            assert (await draining(scene), scene.scheduler.waiting) == ([], ["replica_0"])
+            scene.scheduler.add("c")
+            await until(lambda: len(scene.replicas) == 3)
+            # The timeout is for the hosts only.
+            scene.clock.advance(2 * TIMEOUT_S)
+            assert await draining(scene) == []
+
+            scene.may_start.set()
+            await until_asked_to_leave(scene, "a")
+            assert (scene.on("c").calls, scene.registry.ended) == (["start"], {})
+            scene.end_training(0)
+            await scene.until_on(0, "c")
+
+            assert (scene.on("c").calls, scene.scheduler.free) == (["start", "train"], ["a"])
+            (successor,) = scene.on("c").incarnations
+            assert (successor.number, successor.is_successor, successor.joining) == (1, True, True)
+            names = ("successor_requested", "successor_started", "drain_started", "failure_detected", "replica_ready")
+            assert scene.story(0, *names)[1:] == list(zip(names, (0, 0, 0, 0, 1), strict=True))
+            assert (scene.registry.ended, scene.registry.changes, await draining(scene)) == ({0: 0}, [], [])
+
+    play(scenario)
+
+
+def test_without_a_host_in_time_it_leaves_first_and_may_get_its_own_again(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path, "ab") as scene:
+            await scene.drain(0)
+            scene.clock.advance(TIMEOUT_S - 1)
+            # Asking again neither prolongs the wait nor asks for more hosts.
+            await scene.drain(0)
+            assert (await draining(scene), scene.scheduler.waiting) == ([], ["replica_0"])
+            scene.clock.advance(1)
+            assert await draining(scene) == [0]
+            scene.end_training(0)
+            await scene.until_on(0, "a")
+            assert [(one.number, one.is_successor) for one in scene.on("a").incarnations] == [(1, False)]
+            assert (await draining(scene), scene.scheduler.waiting) == ([], [])
+
+    play(scenario)
+
+
+def test_a_host_that_comes_while_it_leaves_is_used(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path, "ab") as scene:
+            await scene.drain(0)
+            scene.clock.advance(TIMEOUT_S)
+            await until_asked_to_leave(scene, "a")
+            scene.scheduler.add("c")
+            await until(lambda: "c" in scene.scheduler.used)
+            scene.end_training(0)
+            await scene.until_on(0, "c")
+            assert (scene.events("successor_started"), scene.scheduler.granted) == ([], ["a", "b", "c"])
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("reason", ["no host is free", "the timeout is 0"])
+def test_it_leaves_at_once_if_no_successor_can_come(tmp_path: Path, reason: str) -> None:
+    async def scenario() -> None:
+        timeout_s = 0.0 if reason == "the timeout is 0" else TIMEOUT_S
+        async with LiveScene(tmp_path, "ab", {"orchestrator.successor_timeout_s": timeout_s}) as scene:
+            scene.scheduler.knows_free_hosts = reason == "no host is free"
+            assert await scene.drain(0) == {"ok": True, "text": LEAVES_FIRST}
+            assert (scene.in_state(ReplicaState.DRAINING), scene.events("successor_requested")) == ([0], [])
+
+    play(scenario)
+
+
+def test_a_drain_by_host_moves_a_replica_that_starts_there_once_it_trains(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path) as scene:
+            scene.may_start.clear()
+            scene.end_training(1, KILLED)
+            await until(lambda: scene.on("b").calls.count("start") == 2)
+            assert await scene.drain(1) == {
+                "ok": False,
+                "text": "replica 1 is STARTING and cannot be asked to leave now",
+            }
+            assert (await scene.drain(host="b"))["ok"]
+            await scene.settle()
+            assert [(event["replica"], event["reason"]) for event in scene.events("successor_requested")] == [
+                (1, "host")
+            ]
+            assert scene.events("successor_started") == []
+            scene.may_start.set()
+            await until_asked_to_leave(scene, "b")
+            scene.end_training(1)
+            await scene.until_on(1, "c")
+            assert [one.number for one in scene.on("c").incarnations] == [2]
+
+    play(scenario)
+
+
+def test_a_drain_by_host_is_for_all_its_replicas(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path, "aba", {REPLICAS: 3}) as scene:
+            reply = await scene.drain(host="a")
+            assert [line.split(" trains on")[0] for line in reply["text"].split("\n")] == ["replica 0", "replica 2"]
+            assert [slot.host_request and slot.host_request.avoid for slot in scene.slots] == [["a"], None, ["a"]]
+
+    play(scenario)
+
+
+@pytest.mark.parametrize(
+    ("host", "text"),
+    [("z", "no replica runs on z: `elastic-train hosts`"), ("here", "there is no other: use --replica")],
+)
+def test_a_drain_of_an_unused_host_or_of_this_machine_is_refused(tmp_path: Path, host: str, text: str) -> None:
+    async def scenario() -> None:
+        scene = Scene(tmp_path, 0)
+        scene.slots[0].allocation = Allocation(name="replica_0", hosts=(Host(name="here", mesh=None, address=""),))
+        reply = await Moves(scene.run, scene.slots).answer({"host": host})
+        assert (reply["ok"], text in reply["text"], scene.slots[0].drain_requests) == (False, True, [])
+
+    play(scenario)
+
+
+def test_a_replica_moves_off_a_host_that_an_operator_empties(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path) as scene:
+            scene.scheduler.leaving.add("b")
+            await until_asked_to_leave(scene, "b")
+            scene.end_training(1)
+            await scene.until_on(1, "c")
+            assert scene.on("c").incarnations[0].is_successor
+            assert [(event["replica"], event["reason"]) for event in scene.events("successor_requested")] == [
+                (1, "host")
+            ]
+
+    play(scenario)
+
+
+def test_before_a_time_limit_it_waits_for_its_successor_without_a_timeout(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path, "ab") as scene:
+            scene.scheduler.near_limit.add("a")
+            await until(lambda: scene.scheduler.waiting == ["replica_0"])
+            scene.clock.advance(1000 * TIMEOUT_S)
+            assert await draining(scene) == []
+            scene.scheduler.add("c")
+            await until_asked_to_leave(scene, "a")
+            scene.end_training(0)
+            await scene.until_on(0, "c")
+            assert [event["reason"] for event in scene.events("successor_requested")] == ["time_limit"]
+
+    play(scenario)
+
+
+def test_at_its_time_limit_a_replica_keeps_its_successors_place_in_the_queue(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path, "abc") as scene:
+            scene.scheduler.free.clear()
+            scene.scheduler.near_limit.add("a")
+            request = await until(lambda: scene.slots[0].host_request)
+            scene.end_training(0)
+            await until(lambda: scene.story(0, "replica_ready")[-1] == ("replica_ready", 1))
+            assert scene.slots[0].allocation is request.allocation
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("reason", ["drain", "its host is emptied"])
+def test_the_wait_before_a_time_limit_gets_a_timeout_if_it_has_to_leave(tmp_path: Path, reason: str) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path, "ab") as scene:
+            scene.scheduler.near_limit.add("a")
+            await until(lambda: scene.scheduler.waiting)
+            if reason == "drain":
+                await scene.drain(0)
+            else:
+                scene.scheduler.leaving.add("a")
+            assert await draining(scene) == []
+            scene.clock.advance(TIMEOUT_S)
+            assert (await draining(scene), scene.scheduler.waiting) == ([0], ["replica_0"])
+
+    play(scenario)
+
+
+def test_without_a_timeout_no_successor_is_asked_for_before_a_time_limit(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path, settings={"orchestrator.successor_timeout_s": 0.0}) as scene:
+            scene.scheduler.near_limit.add("a")
+            assert (await draining(scene), scene.events("successor_requested")) == ([], [])
+
+    play(scenario)
+
+
+@pytest.mark.parametrize(
+    ("failure", "host"),
+    [(KILLED, "c"), (DEVICE_ERROR, "d"), (ReplicaActorLost(ProcessEnd(cause="host_lost", error="is lost"), ""), "d")],
+    ids=["crash", "device", "host"],
+)
+def test_a_successors_failure_is_reported_only_after_the_old_replica_has_ended(tmp_path: Path, failure, host) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path) as scene:
+            scene.start_failures["c"] = failure
+            await scene.drain(0)
+            await until_asked_to_leave(scene, "a")
+            assert (scene.events("failure_detected"), scene.registry.ended) == ([], {})
+            scene.end_training(0)
+            await scene.until_on(0, host)
+            failures = [(event["incarnation"], event["cause"]) for event in scene.events("failure_detected")]
+            assert failures == [(0, "preempted"), (1, getattr(failure, "end", failure).cause)]
+            assert (scene.on(host).incarnations[-1].number, scene.scheduler.used) == (2, {"b", host})
+
+    play(scenario)
+
+
+def test_the_successor_takes_over_if_the_old_replica_dies_meanwhile(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path) as scene:
+            await hold_successor(scene)
+            scene.end_training(0, KILLED)
+            await until(lambda: scene.scheduler.used == {"b", "c"})
+            scene.may_start.set()
+            await scene.until_on(0, "c")
+            assert (scene.on("a").calls.count("start"), scene.on("c").calls) == (1, ["start", "train"])
+            assert [event["level"] for event in scene.events("restart_scheduled")] == ["reallocate"]
+
+    play(scenario)
+
+
+def test_a_replica_that_restarts_in_place_before_its_hosts_come_still_moves(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path, "ab") as scene:
+            await scene.drain(0)
+            scene.end_training(0, KILLED)
+            await until(lambda: scene.on("a").calls.count("train") == 2)
+            scene.scheduler.add("c")
+            await until_asked_to_leave(scene, "a")
+            assert [(one.number, one.is_successor) for one in scene.on("c").incarnations] == [(2, True)]
+
+    play(scenario)
+
+
+def test_after_a_restore_a_new_incarnation_starts_on_the_successors_hosts(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path) as scene:
+            await hold_successor(scene)
+            ended, scene.run.run_attempt = scene.run.run_attempt, RunAttempt(barrier=StartBarrier(2), number=1)
+            ended.end()
+            await until(lambda: len(scene.on("c").incarnations) == 2)
+            scene.may_start.set()
+            await scene.run.run_attempt.barrier.open_when_ready(END_S, min_slots=2)
+            await scene.until_on(0, "c")
+            started = scene.on("c").incarnations[-1]
+            assert (started.number, started.is_successor, started.joining, started.restores) == (2, False, False, 1)
+            assert scene.story(0, "replica_ready") == [("replica_ready", 0), ("replica_ready", 2)]
+            assert scene.scheduler.used == {"b", "c"}
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("end", ["is removed", "is given up"])
+def test_a_slot_that_ends_gives_its_successors_hosts_back_and_reports_it_dead(tmp_path: Path, end: str) -> None:
+    async def scenario() -> None:
+        settings = {"recovery.restarts_in_place": 0, "recovery.reallocations": 0}
+        async with LiveScene(tmp_path, settings=settings) as scene:
+            await hold_successor(scene)
+            if end == "is removed":
+                scene.slots[0].remove()
+            scene.end_training(0, KILLED)
+            await until(lambda: scene.registry.changes)
+            assert (scene.scheduler.used, scene.registry.ended) == ({"b"}, {0: 1})
+            assert scene.on("c").calls == ["start", "close"]
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("stage", ["waits for hosts", "has hosts", "starts", "is ready"])
+def test_the_end_of_the_run_gives_the_hosts_of_a_successor_back(tmp_path: Path, stage: str) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path, "ab" if stage == "waits for hosts" else "abc") as scene:
+            if stage == "starts":
+                scene.may_start.clear()
+            await scene.drain(0)
+            scene.run.draining = stage == "has hosts"
+            await scene.settle()
+            assert len(scene.slots[0].allocations) == (1 if stage == "waits for hosts" else 2)
+            assert (scene.slots[0].successor is not None) == (stage in ("starts", "is ready"))
+        assert (scene.scheduler.used, scene.scheduler.waiting) == (set(), [])
+
+    play(scenario)
+
+
+def test_two_replicas_that_move_leave_one_after_the_other(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path) as scene:
+            scene.may_start.clear()
+            scene.scheduler.leaving.update("ab")
+            await until(lambda: len(scene.replicas) == 4)
+            scene.may_start.set()
+            scene.clock.advance(2 * TIMEOUT_S)
+            assert await draining(scene) == [0]
+            scene.end_training(0)
+            await until_asked_to_leave(scene, "b")
+            assert scene.in_state(ReplicaState.RUNNING) == [0]
+
+    play(scenario)
+
+
+@pytest.mark.parametrize(("host", "late"), [(None, [0]), ("a", [])], ids=["replica", "host"])
+def test_the_last_holder_waits_for_a_peer_that_starts(tmp_path: Path, host: str | None, late: list[int]) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path) as scene:
+            scene.may_start.clear()
+            scene.end_training(1, KILLED)
+            await scene.until_training(0)
+            await scene.drain(0, host)
+            assert (await draining(scene), scene.events("successor_started")) == ([], [])
+            scene.clock.advance(TIMEOUT_S)
+            assert await draining(scene) == late
+            scene.may_start.set()
+            await until_asked_to_leave(scene, "a")
+
+    play(scenario)
+
+
+@pytest.mark.parametrize(
+    ("settings", "leaves"), [({}, True), ({"recovery.restores": 0}, False), ({"diloco.engine": "torchft"}, False)]
+)
+def test_the_only_replica_leaves_once_it_has_hosts_if_the_run_can_be_restored(tmp_path, settings, leaves) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path, "a", {REPLICAS: 1} | settings) as scene:
+            scene.scheduler.leaving.add("a")
+            assert await draining(scene) == []
+            scene.scheduler.add("b")
+            assert (await draining(scene), scene.events("successor_started")) == ([0] * leaves, [])
+
+    play(scenario)
+
+
+def test_the_host_to_be_emptied_is_given_back_if_the_scheduler_grants_it(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path, "ab", {"scheduler.cool_down_s": 10.0}) as scene:
+            scene.scheduler.can_avoid = False
+            await scene.drain(host="a")
+            # A host with room for two replicas.
+            scene.scheduler.add("ac")
+            await scene.settle()
+            assert (scene.events("successor_started"), scene.scheduler.free) == ([], ["c", "a"])
+            scene.clock.advance(10.0)
+            await until_asked_to_leave(scene, "a")
+            assert [event["hosts"] for event in scene.events("successor_started")] == [["c"]]
+
+    play(scenario)
+
+
+def test_the_last_holder_leaves_its_successors_hosts_to_the_peer_that_it_waits_for(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path, "ab") as scene:
+            scene.scheduler.leaving.update("a")
+            await until(lambda: scene.scheduler.waiting)
+            scene.scheduler.leaving.update("b")
+            scene.end_training(1, DEVICE_ERROR)
+            await until(lambda: scene.slots[1].state is ReplicaState.PENDING and len(scene.scheduler.waiting) == 2)
+            scene.scheduler.add("c")
+            await scene.until_on(1, "c")
+            assert await draining(scene) == []
+
+    play(scenario)
+
+
+def test_a_replica_that_leaves_anyway_gets_no_successor(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path) as scene:
+            scene.all.scale(1)
+            assert (await scene.drain(1))["text"] == "replica 1 was removed, and leaves at its next sync"
+            scene.run.draining = True
+            assert await scene.drain(host="a") == {"ok": False, "text": "the run is ending, so all its replicas leave"}
+            assert (await draining(scene), scene.events("successor_requested")) == ([], [])
+
+    play(scenario)
