@@ -28,6 +28,7 @@ from elastic_train.diloco.common.group_planner import GroupPlanner
 from elastic_train.diloco.common.quorum import LighthouseSettings, QuorumRequest
 from elastic_train.diloco.common.settings import EngineSettings
 from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.diloco.revision import LiveConfig
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.diloco.updates.engine import ElasticEngine
 from elastic_train.diloco.updates.outer_state import flatten
@@ -96,6 +97,9 @@ class BareHooks:
     def progress(self) -> torch.Tensor:
         return torch.zeros(1, 1, dtype=torch.int64)
 
+    def has_data(self) -> bool:
+        return True
+
     def counters(self) -> dict[str, Any]:
         return {}
 
@@ -150,6 +154,7 @@ class BareReplica:
             has_gone=registry.state.has_gone,
             accepts=registry.accepts_quorum,
         )
+        schedule = OuterSchedule(steps=settings.steps, sync_every=settings.diloco.sync_every)
         connections = Connections(
             EngineSettings(
                 largest_step=1.0,
@@ -161,7 +166,7 @@ class BareReplica:
                 config_digest=0,
                 snapshots=settings.snapshots,
             ),
-            config=settings.diloco,
+            live=LiveConfig(RunConfig(diloco=settings.diloco), schedule),
             replica_group=replica_group,
             group=group,
             request=request,
@@ -177,8 +182,7 @@ class BareReplica:
         fragments = flatten(
             [hooks.model], device=torch.device("cpu"), pin_memory=False, allocate=allocate, blank=joining
         )
-        schedule = OuterSchedule(steps=settings.steps, sync_every=settings.diloco.sync_every)
-        return ElasticEngine(connections, schedule=schedule, fragments=fragments, hooks=hooks)
+        return ElasticEngine(connections, fragments=fragments, hooks=hooks)
 
 
 class BareRun:

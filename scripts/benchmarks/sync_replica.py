@@ -306,7 +306,7 @@ class _Replica(_Trained):
                 numbering=QuorumNumbering(),
                 peer_group=self._peer_group,
                 reducer=self._reducers[method],
-                outer=_OUTER,
+                outer=lambda: _OUTER,
                 fragments=[self._fragment],
                 weighting="tokens",
                 bucket_bytes=bucket_bytes,
@@ -410,7 +410,7 @@ def _report(rank: int, tokens: int) -> MemberReport:
         layout_digest=0,
         loss=math.nan,
         grad_norm=math.nan,
-        retired=0,
+        known_changes=0,
     )
 
 

@@ -15,6 +15,8 @@ from torchtitan.components.optimizer import LRSchedulersContainer, OptimizersCon
 from elastic_train.config import DilocoConfig, RunConfig
 from elastic_train.data.position import PositionTable, ShardPosition
 from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.diloco.revision import LiveConfig
+from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.replica.checkpoint.content import copy_full_state, estimated_bytes, load_checkpoint
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
 from elastic_train.replica.checkpoint.storage import Checkpoint
@@ -66,7 +68,7 @@ class Replica(TrainingState):
     """A linear model in training."""
 
     def __init__(self, engine, config, **fields):
-        super().__init__(counters=StepCounters(), **fields)
+        super().__init__(counters=StepCounters(), live=LiveConfig(config, OuterSchedule.of(config)), **fields)
         self.engine, self.config = engine, config
 
     def copy(self, copies=None):
@@ -134,6 +136,7 @@ class RecordedWriter:
             replica_group=ReplicaGroup(END_S),
             on_saved=lambda checkpoint, duration_s: self.saved.append(checkpoint),
             on_note=self.failed.append,
+            on_failed=lambda info, text: self.failed.append(text),
             **{"slot": 1, "incarnation": 2, "pulse_s": 0.02, **settings},
         )
 

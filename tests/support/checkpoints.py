@@ -43,6 +43,7 @@ class Writer(CheckpointWriter):
             replica_group=ReplicaGroup(_TIMEOUT_S),
             on_saved=lambda checkpoint, duration_s: None,
             on_note=self.notes.append,
+            on_failed=lambda info, text: self.notes.append(text),
             pulse_s=0.2,
             **settings,
         )

@@ -63,6 +63,9 @@ def _names_of_sections(nodes: list[ast.AST]) -> Names:
             names["self"] = {"diloco"}
         if isinstance(node, ast.alias) and node.name == "Connections":
             names["config"] = {"diloco"}
+        if isinstance(node, ast.FunctionDef) and isinstance(node.returns, ast.Name) and node.returns.id in by_schema:
+            # A property, for a section that a live run may change.
+            names.setdefault(node.name, set()).add(by_schema[node.returns.id])
         if isinstance(node, ast.arg) and node.annotation is not None:
             for part in ast.walk(node.annotation):
                 if isinstance(part, ast.Name) and part.id in by_schema:

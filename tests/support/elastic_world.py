@@ -18,7 +18,7 @@ import torch
 from torch import nn
 from torch.distributed import TCPStore
 
-from elastic_train.config import DilocoConfig
+from elastic_train.config import DilocoConfig, OrchestratorConfig, RunConfig, TrainingConfig
 from elastic_train.diloco.common.commit import HeldCommit
 from elastic_train.diloco.common.connections import Connections
 from elastic_train.diloco.common.group_planner import GroupPlanner
@@ -28,6 +28,7 @@ from elastic_train.diloco.engine import Sync
 from elastic_train.diloco.frozen import FrozenParameters
 from elastic_train.diloco.interval import Trained
 from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.diloco.revision import LiveConfig, Revision
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.diloco.updates.engine import ElasticEngine
 from elastic_train.diloco.updates.outer_state import flatten
@@ -36,13 +37,14 @@ from elastic_train.exchange.communicator import Library
 from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.exchange.store import open_store
 from elastic_train.lighthouse.grace_window import GraceWindow
-from elastic_train.lighthouse.members import CommitId, Member, RegistryStart, ReplicaIds
+from elastic_train.lighthouse.members import CommitId, Member, RegistryStart, ReplicaIds, RunChange
 from elastic_train.lighthouse.registry import Registry, RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.tensors.shards import load_tensors
 from tests.support.replica_groups import Alone
 from tests.support.sync_fakes import RecordedEvents
+from tests.support.waiting import wait_until
 
 HOST = "127.0.0.1"
 TOKEN = "0123456789abcdef"
@@ -151,6 +153,10 @@ class Replica:
         self._lighthouse = lighthouse
         if replica_group.rank == 0:
             self.quorum_request._client = lighthouse
+        run_config = RunConfig(
+            diloco=config, training=TrainingConfig(steps=steps), orchestrator=OrchestratorConfig(replicas=len(TOKENS))
+        )
+        self.live = LiveConfig(run_config, OuterSchedule.of(run_config))
         hooks: Any = self
         sync_events: Any = self.sync_events
         self.connections = Connections(
@@ -165,7 +171,7 @@ class Replica:
                 largest_step=self.largest_step,
                 snapshots=self.snapshots,
             ),
-            config=config,
+            live=self.live,
             replica_group=replica_group,
             group=self.group,
             request=self.quorum_request,
@@ -175,17 +181,16 @@ class Replica:
             sync_events=sync_events,
             frozen=self.make_frozen(incarnation),
         )
-        schedule = OuterSchedule(steps=steps, sync_every=config.sync_every, fragments=config.fragments)
-        self.engine = self.make_engine(self.connections, schedule)
+        self.engine = self.make_engine(self.connections)
 
     def make_frozen(self, incarnation: int) -> FrozenParameters:
         return FrozenParameters()
 
-    def make_engine(self, connections: Connections, schedule: OuterSchedule) -> ElasticEngine:
+    def make_engine(self, connections: Connections) -> ElasticEngine:
         hooks: Any = self
         modules = [nn.ParameterList([parameter]) for parameter in self.parameters]
         fragments = flatten(modules, device=CPU, pin_memory=False)
-        return ElasticEngine(connections, schedule=schedule, fragments=fragments, hooks=hooks)
+        return ElasticEngine(connections, fragments=fragments, hooks=hooks)
 
     # What the engine asks of a trainer.
 
@@ -205,18 +210,23 @@ class Replica:
     def progress(self) -> torch.Tensor:
         return torch.full((1, 4), 10**self.slot, dtype=torch.int64)
 
+    def has_data(self) -> bool:
+        return True
+
     def moments(self) -> dict[str, torch.Tensor]:
         return {"exp_avg": self.moment}
 
     def counters(self) -> dict[str, Any]:
-        return {"position": list(self.position)}
+        return {"position": list(self.position), "revision": self.live.revision.to_fields()}
 
     def load_state(self, snapshot: Snapshot) -> None:
         load_tensors(self.moments().items(), snapshot.sections[INNER])
         self.position = list(snapshot.header["extra"]["position"])
+        self.live.load(Revision.from_fields(snapshot.header["extra"]["revision"]))
 
     def load_positions(self, snapshot: Snapshot, *, included: bool) -> None:
         self.followed.append(included)
+        self.live.load(Revision.from_fields(snapshot.header["extra"]["revision"]))
 
     def checkpoint_until(self, outer_step: int) -> str:
         return f"checkpoint of {outer_step}"
@@ -329,6 +339,12 @@ class World:
         """Have replicas act at the same time; their results, or the first failure."""
         futures = [self._pool.submit(act, replica) for replica in (self.replicas if among is None else among)]
         return [future.result() for future in futures]
+
+    def change(self, change: RunChange) -> None:
+        """Publish a change of the run, and wait until all living replicas know of it."""
+        self.registry.registry.record_change(change)
+        living = [replica.registry_client for replica in self.replicas if replica.slot not in self._dead]
+        wait_until(lambda: all(change.number in client.membership.run_changes for client in living))
 
     def interval(self) -> list[Sync]:
         """Let all train for an interval, each its own way, and sync."""

@@ -20,7 +20,7 @@ from elastic_train.diloco.gradients.hooks import PassResult
 from elastic_train.diloco.gradients.model_state import ModelState
 from elastic_train.diloco.gradients.shares import BatchShape, MicroBatch
 from elastic_train.diloco.interval import Trained
-from elastic_train.diloco.schedule import OuterSchedule
+from elastic_train.diloco.revision import Revision
 from tests.support.elastic_world import CONFIG, Replica, World
 
 GRADIENTS = replace(CONFIG, averaging="gradients", max_retries=4)
@@ -60,15 +60,13 @@ class GradientReplica(Replica):
         self.model, self.optimizer = make_model(freezes=self.freezes)
         return FrozenParameters([self.model])
 
-    def make_engine(self, connections: Connections, schedule: OuterSchedule) -> Any:
+    def make_engine(self, connections: Connections) -> Any:
         self.trained: list[tuple[int, MicroBatch]] = []
         """Each pass, with its step."""
         hooks: Any = self
         return GradientEngine(
             connections,
-            schedule=replace(schedule, gradient_steps=schedule.steps),
             state=ModelState([self.model], [self.optimizer], connections.frozen),
-            shape=SHAPE,
             hooks=hooks,
             layout_digest=0,
         )
@@ -94,16 +92,23 @@ class GradientReplica(Replica):
 
     def load_counters(self, counters: Mapping[str, Any]) -> None:
         self.position = list(counters["position"])
+        self.live.load(Revision.from_fields(counters["revision"]))
 
-    def advance_data(self, progress: torch.Tensor) -> None:
+    def advance_data(self, outer_step: int, progress: torch.Tensor) -> None:
         self.position = [count + more for count, (more,) in zip(self.position, progress.tolist(), strict=True)]
+
+    def batch_shape(self) -> BatchShape:
+        return SHAPE
+
+    def data_slot(self) -> int:
+        return self.slot
 
     def has_room_for(self, size: int) -> bool:
         return True
 
     def do_nothing(self, *arguments: object) -> None: ...
 
-    log_step = log_commit = rewind = retire = do_nothing
+    log_step = log_commit = rewind = do_nothing
 
     def interrupts_at(self, outer_step: int) -> bool:
         return False
@@ -123,7 +128,7 @@ class GradientReplica(Replica):
             if not engine.due:
                 self.run_step()
             if (sync := engine.sync()).committed:
-                self.advance_data(sync.progress)
+                self.advance_data(sync.outer_step, sync.progress)
                 commits.append(sync)
             engine.settled()
         return commits

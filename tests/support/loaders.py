@@ -1,7 +1,7 @@
 """The data loaders of all readers of a run, made from a config as a run makes them."""
 
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache
@@ -97,6 +97,12 @@ def commit(loaders: Sequence[ElasticDataLoader]) -> None:
     table = loaders[0].committed.plus(sum(loader.positions().delta(loader.committed) for loader in loaders))
     for loader in loaders:
         loader.commit(table)
+
+
+def vacate(loader: ElasticDataLoader, gone: Collection[int]) -> None:
+    """What a commit does that gives the shards of these replicas to the others."""
+    slots = [slot for slot in loader.owners.slots if slot not in gone]
+    loader.assign(loader.owners.handed_over(slots, leaving=(), settled=slots))
 
 
 @contextmanager

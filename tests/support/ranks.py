@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 
 from elastic_train.config import RunConfig
+from elastic_train.diloco.revision import LiveConfig
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.exchange.store import open_store
 from elastic_train.replica.incarnation import Incarnation
@@ -42,16 +43,17 @@ def make_incarnation(**fields) -> Incarnation:
     return Incarnation(**defaults | fields)
 
 
-def make_rank_context(incarnation=None, **fields) -> RankContext:
+def make_rank_context(incarnation=None, *, schedule=None, **fields) -> RankContext:
+    incarnation = incarnation or make_incarnation()
     defaults = {
         "device": torch.device("cpu"),
-        "schedule": OuterSchedule(steps=100, sync_every=10),
+        "live": LiveConfig(incarnation.config, schedule or OuterSchedule(steps=100, sync_every=10)),
         "replica_group": Alone(),
         "heartbeat": RecordedHeartbeat(),
         "sync_events": None,
         "faults": SimpleNamespace(fire_due=lambda point, step: None),
     }
-    return RankContext(incarnation=incarnation or make_incarnation(), **defaults | fields)
+    return RankContext(incarnation=incarnation, **defaults | fields)
 
 
 @contextlib.contextmanager

@@ -17,5 +17,5 @@ REPORT = MemberReport(
     layout_digest=1,
     loss=1.0,
     grad_norm=1.0,
-    retired=0,
+    known_changes=0,
 )

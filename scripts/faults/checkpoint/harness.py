@@ -290,6 +290,7 @@ def _run_rank(connection: Connection, run_dir: Path, keep: int, life: Life, rank
             replica_group=control,
             on_saved=lambda checkpoint, duration_s: None,
             on_note=lambda text: None,
+            on_failed=lambda info, text: None,
             pulse_s=_PULSE_S,
         )
         for step in life.completed:
