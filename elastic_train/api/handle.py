@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Iterator, Mapping
 from itertools import islice
 from pathlib import Path
@@ -160,7 +161,7 @@ class RunHandle:
             ChangeRefused: it was refused, or not carried out.
             EnvironmentProblem: the run has ended.
         """
-        return str(self._request({"op": "scale", "replicas": replicas}, wait)["text"])
+        return str(self._request({"op": "scale", "replicas": operator.index(replicas)}, wait)["text"])
 
     def set(
         self, settings: Settings | None = None, *, weights: Mapping[str, float] | None = None, wait: bool = True
@@ -184,7 +185,8 @@ class RunHandle:
         """Move a replica or those of a host, as ``elastic-train drain`` does. Raises as :meth:`scale`."""
         if (replica is None) == (host is None):
             raise TypeError("name either a replica or a host")
-        return str(self._request({"op": "drain", "replica": replica, "host": host}, wait=False)["text"])
+        number = None if replica is None else operator.index(replica)
+        return str(self._request({"op": "drain", "replica": number, "host": host}, wait=False)["text"])
 
     def export(self, out: PathName, *, step: int | None = None, dtype: WeightType | None = None) -> Path:
         """As :meth:`Result.export`. The run may still be training, if it has written a checkpoint."""

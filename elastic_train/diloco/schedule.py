@@ -45,6 +45,8 @@ class OuterSchedule:
     """The run's first outer step: above 0 if it resumes from a checkpoint."""
     first_step: int = 0
     """The inner step of outer step ``first``. Intervals count from here, as a finished run's last may be short."""
+    earlier_length: int = 0
+    """The inner steps between two syncs up to outer step ``first``; 0: as after it."""
 
     @classmethod
     def of(cls, config: RunConfig) -> OuterSchedule:
@@ -58,9 +60,9 @@ class OuterSchedule:
             gradient_steps=diloco.gradient_steps_of(steps),
         )
 
-    def resumed_at(self, outer_step: int, step: int) -> OuterSchedule:
+    def resumed_at(self, outer_step: int, step: int, earlier_length: int = 0) -> OuterSchedule:
         """Return the schedule that goes on from a checkpoint of these steps."""
-        return replace(self, first=outer_step, first_step=step)
+        return replace(self, first=outer_step, first_step=step, earlier_length=earlier_length)
 
     @property
     def interval(self) -> int:
@@ -70,6 +72,22 @@ class OuterSchedule:
     def sync_every_at(self, step: int) -> int:
         """Return the ``sync_every`` of an interval that begins after ``step``."""
         return next((every for first, every in reversed(self.later_intervals) if first <= step), self.sync_every)
+
+    def sync_every_before(self, outer_step: int) -> int:
+        """Return the ``sync_every`` of the interval that ends with ``outer_step``."""
+        if outer_step <= self.first and self.earlier_length:
+            return self.earlier_length * self.fragments
+        return self.sync_every_at(self.start(outer_step - 1))
+
+    def momentum_share(self, outer_step: int) -> float:
+        """Return how much of its outer momentum the fragment keeps that syncs after ``outer_step``.
+
+        Momentum that was summed over intervals of 50 steps would carry the model far beyond what 5 steps can correct.
+        So it shrinks with the interval. After a change to a longer one it grows by itself.
+        """
+        return min(
+            1.0, self.sync_every_before(outer_step + 1) / self.sync_every_before(outer_step + 1 - self.fragments)
+        )
 
     @property
     def diloco_from(self) -> int:

@@ -69,7 +69,9 @@ class VersionedState:
             version = self.version + 1
             is_new = changes.membership != Membership() and self._merge(changes.membership, version)
             for slot, report in changes.progress.items():
-                if report != self._progress.get(slot) and not self.membership.is_dead(slot, report.incarnation):
+                stored = self._progress.get(slot)
+                is_later = stored is None or (report != stored and report.incarnation >= stored.incarnation)
+                if is_later and not self.membership.is_dead(slot, report.incarnation):
                     self._progress[slot], is_new = report, True
                     _stamp(self._progress_versions, slot, version)
             for slot, readiness in changes.readiness.items():

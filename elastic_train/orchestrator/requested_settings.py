@@ -58,7 +58,8 @@ def requested_settings(
     if LATER_INTERVALS in named or (SYNC_EVERY in named and config.diloco.sync_every_from_step):
         # A planned interval that has begun must not override the new one.
         diloco = changed.diloco
-        named.setdefault(SYNC_EVERY, (diloco if LATER_INTERVALS in named else config.diloco).sync_every_at(step))
+        has_begun = any(first <= step for first, _ in diloco.sync_every_from_step or ())
+        named.setdefault(SYNC_EVERY, (diloco if has_begun else config.diloco).sync_every_at(step))
         named[LATER_INTERVALS] = {str(first): every for first, every in diloco.intervals if first > step} or None
     if problems := list(_problems(config, changed, named, step)):
         raise ConfigError("\n".join(problems))

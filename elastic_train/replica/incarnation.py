@@ -228,7 +228,13 @@ class SegmentPaths:
 def schedule_of(config: RunConfig, resume: Checkpoint | None) -> OuterSchedule:
     """Return the schedule of a run, from the checkpoint on that it resumes."""
     schedule = OuterSchedule.of(config)
-    return schedule if resume is None else schedule.resumed_at(resume.info.outer_step, resume.info.step)
+    if resume is None:
+        return schedule
+    info = resume.info
+    every, fragments = (info.origin.get(f"diloco.{key}") for key in ("sync_every", "fragments"))
+    # The first release has not stored them. Its runs had one interval, of which only the last could be shorter.
+    length = every // fragments if every and fragments else info.step // max(info.outer_step, 1)
+    return schedule.resumed_at(info.outer_step, info.step, length)
 
 
 def heartbeat_path(run_dir: Path, slot: int, number: int, rank: int) -> Path:

@@ -116,7 +116,9 @@ class ElasticEngine(OuterSync):
             numbering=connections.numbering,
             peer_group=connections.peer_group,
             reducer=Reducer(connections.peer_group, make_codec(config.compression)),
-            outer=lambda: OuterOptimizer.of(connections.config),
+            outer=lambda: OuterOptimizer.of(
+                connections.config, connections.live.schedule.momentum_share(self.outer_step)
+            ),
             fragments=fragments,
             weighting=config.weighting,
             bucket_bytes=config.bucket_mb << 20,

@@ -25,11 +25,11 @@ class OuterOptimizer:
     """Syncs over which the momentum rises to its value."""
 
     @classmethod
-    def of(cls, config: DilocoConfig) -> OuterOptimizer:
-        """Return the optimizer that ``diloco.outer_*`` describes."""
+    def of(cls, config: DilocoConfig, momentum_share: float = 1.0) -> OuterOptimizer:
+        """Return the optimizer that ``diloco.outer_*`` describes, with that share of the momentum factor."""
         return cls(
             lr=config.outer_lr,
-            momentum=config.outer_momentum,
+            momentum=config.outer_momentum * momentum_share,
             nesterov=config.outer_nesterov,
             weight_decay=config.outer_weight_decay,
             warmup=config.outer_warmup,

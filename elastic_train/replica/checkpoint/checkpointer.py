@@ -144,7 +144,10 @@ class Checkpointer:
             state_hash=engine.anchor_hash(context.replica_group.gather_int),
             full=full,
             origin=training_identity(context.config)
-            | {ROLES_BY_PLACE: context.incarnation.roles_by_place, SYNC_EVERY: context.schedule.sync_every_at(step)},
+            | {
+                ROLES_BY_PLACE: context.incarnation.roles_by_place,
+                SYNC_EVERY: context.schedule.sync_every_before(engine.outer_step),
+            },
             # The data positions travel with the state, through every failure and resume.
             tokens=int(self._state.dataloader.committed.samples) * context.config.training.seq_len,
             losses=tuple(engine.recent_losses()),
