@@ -13,8 +13,11 @@ import pytest
 import xxhash
 from safetensors.numpy import load_file
 
-from elastic_train.config import SourceConfig, load_config
+from elastic_train.config import SourceConfig, digest, load_config
 from elastic_train.config.keys import source_lines, value_of
+from elastic_train.events import read_all
+from elastic_train.orchestrator.resume import resumption
+from elastic_train.replica.incarnation import schedule_of
 from tests.support.releases import RELEASED, RELEASES, unpack_run
 
 Command = Callable[..., str]
@@ -127,3 +130,30 @@ def test_the_config_of_a_stored_run_loads_unchanged(
 def test_a_released_example_config_loads_unchanged(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     assert_config_loads_unchanged(RELEASED / name)
+
+
+def test_the_config_of_a_stored_run_has_the_digest_that_its_release_logged(
+    stored_run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    logged = {event["config_digest"] for event in read_all(stored_run / "events.jsonl") if "config_digest" in event}
+    assert logged == {digest(load_config(stored_run / "config.toml", {}, {}).config)}
+
+
+@pytest.mark.parametrize(
+    "flags", [{"diloco.sync_every": "7"}, {"diloco.sync_every_from_step": "{ 50 = 7 }"}], ids=["named", "planned"]
+)
+def test_a_stored_run_goes_on_with_another_sync_interval(
+    stored_run: Path, flags: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    file = stored_run / "config.toml"
+    before = load_config(file, {}, {}).config.diloco.sync_every
+
+    config, checkpoint, notes = resumption(load_config(file, flags, {}).config, stored_run)
+
+    assert f"the replicas synced every {before} steps, and from now on every 7" in notes
+    step, outer_step = checkpoint.info.step, checkpoint.info.outer_step
+    schedule = schedule_of(config, checkpoint)
+    assert [schedule.start(outer_step + syncs) for syncs in range(3)] == [step, step + 7, step + 14]
+    assert [schedule.momentum_share(outer_step + syncs) for syncs in range(2)] == [7 / before, 1.0]

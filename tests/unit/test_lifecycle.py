@@ -41,6 +41,8 @@ TABLE = """
     BACKOFF  RESTART       STARTING
     BACKOFF  REALLOCATE    PENDING
     BACKOFF  RETIRE        FAILED
+    STOPPED  ADD           PENDING
+    FAILED   ADD           PENDING
     STARTING RESTORE       STARTING
     JOINING  RESTORE       STARTING
     HEALING  RESTORE       STARTING
@@ -100,7 +102,9 @@ def test_illegal_transition_can_be_pickled() -> None:
 
 
 @given(st.lists(st.sampled_from(Trigger)))
-def test_only_the_failure_of_a_finished_replica_leaves_an_end(triggers: list[Trigger]) -> None:
+def test_a_replica_leaves_an_end_only_if_it_is_added_again_or_fails_after_it_has_finished(
+    triggers: list[Trigger],
+) -> None:
     lifecycle = ReplicaLifecycle()
     for trigger in triggers:
         before = lifecycle.state
@@ -108,7 +112,11 @@ def test_only_the_failure_of_a_finished_replica_leaves_an_end(triggers: list[Tri
         try:
             assert lifecycle.apply(trigger) == (before, lifecycle.state)
             assert legal
-            assert not before.is_end or (before, trigger) == (ReplicaState.SUCCEEDED, Trigger.FAILED)
+            assert (
+                not before.is_end
+                or trigger is Trigger.ADD
+                or (before, trigger) == (ReplicaState.SUCCEEDED, Trigger.FAILED)
+            )
         except IllegalTransition:
             assert not legal
             assert lifecycle.state is before

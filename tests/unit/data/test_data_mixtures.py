@@ -12,16 +12,36 @@ import pytest
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
-from elastic_train.config import ConfigError, DataLoaderConfig, SourceConfig, load_config
+from elastic_train.config import (
+    ConfigError,
+    DataLoaderConfig,
+    DilocoConfig,
+    OrchestratorConfig,
+    SourceConfig,
+    load_config,
+)
+from elastic_train.config.mixture import training_sources
 from elastic_train.data import read_monitor
 from elastic_train.data.input_checks import check_inputs, check_tokens
+from elastic_train.data.loader import training_loader
 from elastic_train.data.mixing import names_of
 from elastic_train.data.resumed_data import resume_data
 from elastic_train.data.run_data import DATA_FILE, pin_data, to_json
 from elastic_train.data.sample_log import sample_hash
 from elastic_train.data.tokenization.tokenizer import stored_template, write_template
 from elastic_train.tools.planning.input_notes import input_notes
-from tests.support.loaders import END, commit, config_of, inputs_of, loaders_of, take, word_tokenizer, write_records
+from tests.support.loaders import (
+    END,
+    commit,
+    config_of,
+    inputs_of,
+    loaders_of,
+    settings_of,
+    take,
+    vacate,
+    word_tokenizer,
+    write_records,
+)
 from tests.support.token_files import WRITERS
 
 TEMPLATE = "{% for m in messages %}{{ 'w1 ' if m.role == 'user' else 'w2 ' }}{% if m.role == 'assistant' %}{% generation %}{{ m.content }} <end>{% endgeneration %}{% else %}{{ m.content }}{% endif %} {% endfor %}"  # noqa: E501
@@ -80,7 +100,7 @@ def test_a_stand_in_reads_and_logs_what_the_peer_would_read_after_the_last_commi
     take(peer, 5)
     commit([own, peer])
     for loader in (own, peer):
-        loader.retire([2])
+        vacate(loader, [2])
         loader.set_step(9)
     logged = []
     own.log_to(SimpleNamespace(add=lambda shard, index, sample: logged.append(shard)))
@@ -222,7 +242,7 @@ def test_every_sample_is_committed_once_and_is_the_same_for_any_reader(root, tmp
             retired = dead if data.draw(st.booleans()) else set()
             living = [slot for slot in living if slot not in retired]
             for slot in living:
-                loaders[slot].retire(retired)
+                vacate(loaders[slot], retired)
         if not part:
             config = mixture(root, data.draw(st.integers(1, 5)), code=1.0, chat=3.0, web=1.0)
             run, _ = resumed(config, run, tmp_path_factory.mktemp("checkpoint"))
@@ -235,6 +255,135 @@ def test_every_sample_is_committed_once_and_is_the_same_for_any_reader(root, tmp
     while not set(committed) <= set(log.drawn):
         assert len(log.drawn) < 5000
         take(alone, 200)
+
+
+def test_new_weights_hold_from_the_next_step_also_for_a_stand_in(root):
+    own, _ = loaders_of(mixture(root, 2, web=1.0, code=0.0), ahead=4)
+    assert sources_of(take(own, 10)) == {0: 10}
+
+    own.set_weights(training_sources(mixture(root, 2, web=0.0, code={"weight": 1.0, "weight_from_step": {"9": 2.0}})))
+
+    assert sources_of(take(own, 10)) == {0: 10}
+    own.set_step(2)
+    assert sources_of(take(own, 10)) == {1: 10}
+    with closing(own.open_stand_in(1)) as stand_in:
+        stand_in.set_step(3)
+        assert sources_of(take(stand_in, 10)) == {1: 10}
+
+
+class Scaled:
+    """The loaders of a run whose replicas come and go, and the samples that its commits have."""
+
+    def __init__(self, config, ahead):
+        self.config, self.data, self.ahead = config, pin_data(config), ahead
+        self.loaders = dict(enumerate(loaders_of(config, self.data, ahead=ahead)))
+        self.logs = dict(enumerate(logged(list(self.loaders.values()))))
+        self.slots, self.head, self.committed = set(self.loaders), self.loaders[0], []
+
+    def start(self, slot):
+        """A loader that the slot has had loses what it has read."""
+        settings = replace(training_loader(self.config, self.data, slot=slot), ahead=self.ahead)
+        loader = settings.build(**settings_of(self.config, self.data))
+        loader.follow(self.head)
+        self.end(slot)
+        self.loaders[slot], (self.logs[slot],) = loader, logged([loader])
+
+    def end(self, slot):
+        if slot in self.loaders:
+            self.loaders.pop(slot).close()
+
+    def read(self, slot, batches):
+        if self.loaders[slot].owners.has_data(slot):
+            take(self.loaders[slot], batches)
+
+    def commit(self, participants, overlapping):
+        """The other replicas are late. They keep what they have read, and catch up before their next sync."""
+        table, owners = self.head.committed, self.head.owners
+        for slot in participants:
+            self.loaders[slot].commit(table)
+            self.loaders[slot].assign(owners)
+        table = table.plus(sum(self.loaders[slot].positions().delta(table) for slot in participants))
+        for slot in participants:
+            self.committed += self.logs[slot].drawn
+            self.logs[slot].drawn.clear()
+        for slot in overlapping:
+            self.read(slot, 7)
+        leaving, settled = self.loaders.keys() - self.slots, participants - overlapping
+        owners = owners.handed_over(sorted(self.slots), leaving=leaving, settled=settled, reading=overlapping)
+        for slot in participants:
+            self.head = self.loaders[slot]
+            self.head.commit(table)
+            self.head.assign(owners)
+
+
+@pytest.mark.parametrize("ahead", [0, 4])
+@pytest.mark.parametrize("seed", range(2))
+def test_every_sample_is_committed_once_while_replicas_come_and_go_and_weights_change(root, seed, ahead):
+    run, random = Scaled(mixture(root, 2, web=2.0, code=1.0), ahead), Random(seed)
+
+    def some(slots):
+        return {slot for slot in sorted(slots) if random.random() < 0.6}
+
+    for step, size in enumerate([2, 6, 6, 6, 3, 3, 5, 5, 1, 1, 4, 4], 1):
+        if size != len(run.slots):
+            run.slots = set(random.sample(range(6), size))
+        for slot in sorted(run.slots - run.loaders.keys() | some(some(some(run.slots)))):
+            run.start(slot)
+        for slot in some(some(run.loaders.keys() - run.slots)):
+            run.end(slot)
+        weights = training_sources(mixture(root, web=random.choice([0.0, 1.0, 5.0]), code=1.0))
+        for slot, loader in run.loaders.items():
+            if step % 4 == 0:
+                loader.set_weights(weights)
+            loader.set_step(step)
+            run.read(slot, random.randint(0, 14))
+        participants = some(run.loaders) or {min(run.loaders)}
+        run.commit(participants, overlapping=some(some(participants)))
+    run.commit(set(run.loaders), overlapping=set())
+
+    table = run.head.committed
+    assert sorted(sample[:2] for sample in run.committed) == [
+        (row, at) for row in range(len(table)) for at in range(table[row].samples)
+    ]
+    assert Counter(run.head.owners.readers[0]) == dict.fromkeys(run.slots, 3)
+    (alone,) = loaders_of(mixture(root, web=1.0, code=1.0), run.data, ahead=0)
+    (log,) = logged([alone])
+    take(alone, 2 * len(table) * max(table[row].samples for row in range(len(table))))
+    assert set(run.committed) <= set(log.drawn)
+    for slot in list(run.loaders):
+        run.end(slot)
+
+
+@pytest.mark.parametrize(
+    ("replicas", "ranks", "most", "named", "shards"),
+    [
+        (2, 1, None, 64, 64),
+        (3, 1, None, 64, 66),
+        (4, 8, None, 64, 384),
+        (32, 8, None, 64, 3072),
+        (4, 8, 4, 64, 64),
+        (4, 8, 9, 64, 224),
+        (4, 8, None, 32, 32),
+        (4, 8, 8, 32, 192),
+        (4, 8, 8, 512, 512),
+    ],
+)
+def test_a_new_run_has_shards_for_its_most_replicas_unless_only_their_number_is_chosen(
+    root, replicas, ranks, most, named, shards
+):
+    orchestrator = OrchestratorConfig(replicas=replicas, procs_per_replica=ranks, max_replicas=most)
+    config = replace(mixture(root, shards=named, web=1.0, code=1.0), orchestrator=orchestrator)
+    assert [source.shards for source in pin_data(config).training] == [shards] * 2
+
+
+@pytest.mark.parametrize(("gradient_steps", "shards"), [(None, 64), (2, 384)])
+def test_a_batch_that_stays_the_same_to_the_end_needs_no_further_shards(root, gradient_steps, shards):
+    config = replace(
+        mixture(root, shards=64, web=1.0),
+        orchestrator=OrchestratorConfig(replicas=4, procs_per_replica=8),
+        diloco=DilocoConfig(averaging="gradients", gradient_steps=gradient_steps),
+    )
+    assert [source.shards for source in pin_data(config).training] == [shards]
 
 
 def test_a_resume_keeps_each_sources_index_and_order_and_appends_new_ones(root, tmp_path):

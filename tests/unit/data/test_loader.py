@@ -22,7 +22,7 @@ from elastic_train.data.sources import find_source
 from elastic_train.events import read_all
 from scripts.check_samples import sample_files
 from tests.support.char_tokenizer import BOS, EOS, CharTokenizer
-from tests.support.loaders import inputs_of, reading
+from tests.support.loaders import inputs_of, reading, vacate
 
 SHARDS = 8
 FIRST = ord("A")
@@ -298,7 +298,7 @@ def commit(readers: list[Reader], passed: bool) -> list[int]:
 @settings(max_examples=20, phases=[Phase.explicit, Phase.reuse, Phase.generate])
 @given(data=st.data(), replicas=st.integers(2, 4), ranks=st.integers(1, 2), documents=st.integers(SHARDS, 20))
 @pytest.mark.parametrize("infinite", [pytest.param(False, marks=pytest.mark.slow), True])
-def test_every_sample_is_committed_once_over_retirements(
+def test_every_sample_is_committed_once_when_replicas_go_for_good(
     infinite: bool, data: st.DataObject, replicas: int, ranks: int, documents: int
 ) -> None:
     texts = ["".join(chr(FIRST + 3 * number + char) for char in range(3)) for number in range(documents)]
@@ -321,16 +321,12 @@ def test_every_sample_is_committed_once_over_retirements(
                 dead.add(slot)
             living = [reader for readers in slots.values() for reader in readers]
             committed += commit(living, data.draw(st.booleans(), "passed"))
-            for slot, readers in slots.items():
-                # The news reaches one replica now, another at a later commit.
-                known = data.draw(
-                    st.sets(st.sampled_from(sorted(dead))) if dead else st.just(set()), f"known to {slot}"
-                )
-                for reader in readers:
-                    reader.loader.retire(known)
-        living = [reader for readers in slots.values() for reader in readers]
+            # A commit may take a change only later.
+            known = data.draw(st.sets(st.sampled_from(sorted(dead))) if dead else st.just(set()), "known")
+            for reader in living:
+                vacate(reader.loader, known)
         for reader in living:
-            reader.loader.retire(dead)
+            vacate(reader.loader, dead)
         for _ in range(2):
             for reader in living:
                 reader.draw(2 if infinite else 40)
@@ -350,7 +346,7 @@ def test_every_sample_is_committed_once_over_retirements(
             assert own_samples == expected
 
 
-def test_shards_of_a_retired_replica_go_on_where_they_are_committed(dataset: list[str]) -> None:
+def test_shards_of_a_vacated_slot_go_on_where_they_are_committed(dataset: list[str]) -> None:
     loaders = make_loaders(2, 1)
     loader, other = loaders
     own_batches, other_batches = iter(loader), iter(other)
@@ -361,9 +357,9 @@ def test_shards_of_a_retired_replica_go_on_where_they_are_committed(dataset: lis
     next(other_batches)
     reached = loader.positions()
 
-    loader.retire([1])
+    vacate(loader, [1])
 
-    assert loader.retired == {1}
+    assert loader.owners.slots == (0,)
     assert loader.positions() == reached
     assert all(loader.positions()[shard] == table[shard] for shard in range(1, SHARDS, 2))
     for _ in range(5):
@@ -372,69 +368,58 @@ def test_shards_of_a_retired_replica_go_on_where_they_are_committed(dataset: lis
     assert loader.positions().delta(loader.committed).any(dim=1).all()
 
 
-def test_retiring_a_replica_twice_changes_nothing(dataset: list[str]) -> None:
+def test_vacating_a_slot_twice_changes_nothing(dataset: list[str]) -> None:
     loader, *_ = make_loaders(3, 1)
     batches = iter(loader)
-    loader.retire([2])
+    vacate(loader, [2])
     for _ in range(4):
         next(batches)
     reached = loader.positions()
 
-    loader.retire({2})
-    loader.retire([])
+    vacate(loader, {2})
+    vacate(loader, [])
 
-    assert loader.retired == {2}
+    assert loader.owners.slots == (0, 1)
     assert loader.positions() == reached
-    loader.retire([1])
-    assert loader.retired == {1, 2}
+    vacate(loader, [1])
+    assert loader.owners.slots == (0,)
     assert loader.positions() == reached
 
 
-@pytest.mark.parametrize("first", ["retired", "restored"])
+@pytest.mark.parametrize("first", ["vacated", "restored"])
 def test_new_loader_goes_on_with_shards_that_it_took_over(dataset: list[str], first: str) -> None:
     old, new = make_loader(replicas=2), make_loader(replicas=2)
     batches = iter(old)
-    old.retire([1])
+    vacate(old, [1])
     for _ in range(9):
         next(batches)
-    if first == "retired":
-        new.retire([1])
+    if first == "vacated":
+        vacate(new, [1])
     new.load_state_dict(old.state_dict())
-    new.retire([1])
+    vacate(new, [1])
 
     assert new.positions() == old.positions()
     for batch, _ in zip(new, range(20), strict=False):
         assert equal(batch, next(batches))
 
 
-def test_shards_without_documents_are_left_when_a_replica_retires(dataset: list[str]) -> None:
+def test_shards_without_documents_are_left_when_a_slot_is_vacated(dataset: list[str]) -> None:
     del dataset[3:]
     loader = make_loader(replicas=2, seq_len=4, batch=3, infinite=False)
-    loader.retire([1])
+    vacate(loader, [1])
     (batch,) = loader
 
     assert sorted(batch[1][:, 0].tolist()) == [FIRST, FIRST + 1, FIRST + 2]
 
 
-@pytest.mark.parametrize(
-    ("slots", "message"),
-    [
-        ([3], r"no such replica to retire: \[3\], where the run has 3"),
-        ([-1, 1], r"no such replica to retire: \[-1\]"),
-        ([0], "replica 0 is retired"),
-        ([0, 1, 2], "all 3 replicas are retired"),
-    ],
-)
-def test_an_invalid_retirement_raises_and_changes_nothing(dataset: list[str], slots: list[int], message: str) -> None:
+def test_the_shards_stay_with_their_readers_if_no_replica_would_be_left(dataset: list[str]) -> None:
     loader, *_ = make_loaders(3, 1)
-    loader.retire([2])
-    reached = loader.positions()
+    vacate(loader, [2])
+    owners, reached = loader.owners, loader.positions()
 
-    with pytest.raises(ValueError, match=message):
-        loader.retire(slots)
+    vacate(loader, [0, 1])
 
-    assert loader.retired == {2}
-    assert loader.positions() == reached
+    assert (loader.owners, loader.positions()) == (owners, reached)
 
 
 def test_every_sample_that_is_drawn_is_logged(dataset: list[str], tmp_path: Path) -> None:

@@ -12,7 +12,6 @@ from elastic_train.config import DilocoConfig
 from elastic_train.diloco.common.connections import Connections
 from elastic_train.diloco.engine import Diverged, SyncKind
 from elastic_train.diloco.frozen import FrozenParameters
-from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.diloco.updates.engine import ElasticEngine
 from elastic_train.diloco.updates.outer_state import flatten
 from tests.support.elastic_world import CONFIG, CPU, TOKENS, Replica, world
@@ -47,10 +46,10 @@ class Tuned(Replica):
         self.model[0].weight.data += self.has_other_weights(incarnation)
         return FrozenParameters([self.model])
 
-    def make_engine(self, connections: Connections, schedule: OuterSchedule) -> ElasticEngine:
-        modules = [self.model] if schedule.fragments == 1 else [self.model[1], self.model[0]]
+    def make_engine(self, connections: Connections) -> ElasticEngine:
+        modules = [self.model] if connections.config.fragments == 1 else [self.model[1], self.model[0]]
         fragments = flatten(modules, device=CPU, pin_memory=False)
-        return ElasticEngine(connections, schedule=schedule, fragments=fragments, hooks=self)
+        return ElasticEngine(connections, fragments=fragments, hooks=self)
 
     def has_first_weights(self) -> bool:
         return all(map(torch.equal, self.model[0].parameters(), make_model()[0].parameters()))

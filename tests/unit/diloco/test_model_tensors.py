@@ -96,7 +96,7 @@ def test_buffers_become_their_exact_weighted_mean(compression: Literal["none", "
             numbering=QuorumNumbering(),
             peer_group=peer_group,
             reducer=Reducer(peer_group, make_codec(compression)),
-            outer=OuterOptimizer(lr=0.5, momentum=0.5, nesterov=False, weight_decay=0.0),
+            outer=lambda: OuterOptimizer(lr=0.5, momentum=0.5, nesterov=False, weight_decay=0.0),
             fragments=[fragment],
             weighting="tokens",
             bucket_bytes=16,

@@ -2,7 +2,7 @@ import dataclasses
 import itertools
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from elastic_train.diloco.schedule import OuterSchedule
@@ -146,3 +146,69 @@ def test_each_step_of_gradients_is_an_outer_step_and_diloco_counts_from_the_chan
     last_fragments = [0] * (plain.fragments - 1) if of_diloco else []
     assert quotas == [1] * (gradient_steps - first_step) + of_diloco + last_fragments
     assert schedule.start(7) == first_step
+
+
+@st.composite
+def changing_schedules(draw: st.DrawFn) -> OuterSchedule:
+    """With later intervals, also beyond the end, and perhaps with gradients first or from a checkpoint."""
+    plain = draw(schedules())
+    later = draw(st.dictionaries(st.integers(1, plain.steps + 5), st.integers(1, 25), max_size=5))
+    schedule = dataclasses.replace(
+        plain,
+        later_intervals=tuple((step, plain.fragments * length) for step, length in sorted(later.items())),
+        gradient_steps=draw(st.just(0) | st.integers(0, plain.steps)),
+    )
+    return schedule.resumed_at(7, draw(st.integers(0, plain.steps - 1))) if draw(st.booleans()) else schedule
+
+
+def walk(schedule: OuterSchedule) -> list[int]:
+    """Return the step of each outer step from the first on, found by counting down each interval."""
+    sync_every, later = schedule.sync_every, dict(schedule.later_intervals)
+    starts, left = [schedule.first_step], 0
+    for step in range(schedule.steps):
+        sync_every = later.get(step, sync_every)
+        if step < schedule.first_step:
+            continue
+        left = (left or (1 if step < schedule.gradient_steps else sync_every // schedule.fragments)) - 1
+        if not left or step + 1 == schedule.steps:
+            starts.append(step + 1)
+    return starts + [schedule.steps] * (schedule.fragments - 1) * (schedule.gradient_steps < schedule.steps)
+
+
+@given(changing_schedules())
+@example(OuterSchedule(steps=30, sync_every=10, later_intervals=((3, 2), (5, 7), (10, 4), (30, 1))))
+@example(OuterSchedule(steps=12, sync_every=10, later_intervals=((11, 1),)))
+def test_later_intervals_give_the_syncs_of_a_walk_step_by_step(schedule: OuterSchedule) -> None:
+    assert [schedule.start(k) for k in range(schedule.first, schedule.outer_steps + 1)] == walk(schedule)
+
+
+@given(changing_schedules(), st.data())
+def test_a_restore_keeps_the_syncs_of_later_intervals_where_they_are(schedule, data) -> None:
+    starts = walk(schedule)
+    done = data.draw(st.integers(0, starts.index(schedule.steps) - 1))
+
+    restored = schedule.resumed_at(schedule.first + done, starts[done])
+
+    assert [restored.start(k) for k in range(restored.first, restored.outer_steps + 1)] == starts[done:]
+
+
+def test_an_interval_that_has_begun_keeps_its_length() -> None:
+    schedule = OuterSchedule(steps=30, sync_every=10, later_intervals=((11, 4),))
+    assert [schedule.start(k) for k in range(schedule.outer_steps + 1)] == [0, 10, 20, 24, 28, 30]
+
+
+def test_averaged_gradients_are_compared_by_the_interval_of_their_step() -> None:
+    schedule = OuterSchedule(steps=30, sync_every=4, later_intervals=((8, 10),), gradient_steps=30)
+    assert [k for k in range(1, 31) if schedule.ends_interval(k)] == [4, 8, 10, 20, 30]
+
+
+@pytest.mark.parametrize(
+    ("schedule", "shares"),
+    [
+        (OuterSchedule(steps=40, sync_every=10, later_intervals=((15, 5), (30, 10))), [1, 1, 0.5, 1, 1]),
+        (OuterSchedule(steps=30, sync_every=20, later_intervals=((20, 4),), fragments=2), [1, 1, 0.2, 0.2, 1, 1, 1, 1]),
+        (OuterSchedule(steps=60, sync_every=5).resumed_at(2, 45, 20), [0.25, 1, 1]),
+    ],
+)
+def test_each_fragments_momentum_shrinks_once_with_a_shorter_interval(schedule, shares) -> None:
+    assert [schedule.momentum_share(k) for k in range(schedule.first, schedule.outer_steps)] == shares

@@ -5,11 +5,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_train.lighthouse.members import Member, Membership, PeerEntry, ReplicaIds, parse
+from elastic_train.lighthouse.members import Member, Membership, PeerEntry, ReplicaIds, RunChange, parse
 
 SLOTS = st.integers(0, 2)
 INCARNATIONS = st.integers(0, 3)
-RETIRED = st.lists(st.integers(0, 9), max_size=6, unique=True)
+NUMBERS = st.lists(st.integers(1, 6), max_size=6, unique=True)
 REPORTS = st.lists(st.tuples(st.booleans(), SLOTS, INCARNATIONS), max_size=8)
 
 
@@ -30,8 +30,9 @@ def after(reports: list[tuple[bool, int, int]], membership: Membership | None = 
     return membership
 
 
-def with_retired(slots: list[int]) -> Membership:
-    return Membership(retired=tuple(slots))
+def with_changes(numbers: list[int]) -> Membership:
+    settings = {"optimizer.lr": 0.5, "diloco.sync_every_from_step": {"20": 5}, "diloco.grace_s": None}
+    return Membership(run_changes={n: RunChange(number=n, added=(n,), settings=settings) for n in numbers})
 
 
 def dead(membership: Membership) -> set[tuple[int, int]]:
@@ -84,26 +85,40 @@ def test_a_merge_keeps_the_dead_of_both_memberships(
     assert dead(after(right).merged(after(left))) == dead(both)
 
 
-@given(REPORTS, RETIRED)
-def test_a_membership_survives_json(reports: list[tuple[bool, int, int]], retired: list[int]) -> None:
-    membership = after(reports, with_retired(retired))
+@given(REPORTS, NUMBERS)
+def test_a_membership_survives_json(reports: list[tuple[bool, int, int]], numbers: list[int]) -> None:
+    membership = after(reports, with_changes(numbers))
     assert parse(Membership, json.loads(json.dumps(membership.to_json()))) == membership
 
 
-@given(REPORTS, RETIRED, st.integers(0, 6))
-def test_the_longer_list_of_the_retired_counts(
-    reports: list[tuple[bool, int, int]], retired: list[int], cut: int
+@given(REPORTS, NUMBERS, NUMBERS)
+def test_a_merge_keeps_the_changes_of_both_memberships(
+    reports: list[tuple[bool, int, int]], left: list[int], right: list[int]
 ) -> None:
-    longer, shorter = with_retired(retired), after(reports, with_retired(retired[:cut]))
-    assert longer.merged(shorter).retired == shorter.merged(longer).retired == tuple(retired)
+    one, other = with_changes(left), after(reports, with_changes(right))
+    assert one.merged(other).run_changes == other.merged(one).run_changes == with_changes(left + right).run_changes
 
 
-def test_a_conflicting_order_of_retired_slots_is_ignored(caplog: pytest.LogCaptureFixture) -> None:
-    assert with_retired([3]).merged(with_retired([1, 3])).retired == (3,)
-    assert "(1, 3) conflict with the known order (3,)" in caplog.text
+def test_another_change_of_a_known_number_is_ignored() -> None:
+    known = with_changes([1])
+    assert known.merged(Membership(run_changes={1: RunChange(number=1, saves=True)})) == known
 
 
-EMPTY = {"peers": {}, "ended": {}, "retired": [], "suspects": {}}
+@pytest.mark.parametrize(("numbers", "known"), [([], 0), ([2, 3], 0), ([1, 3], 1), ([3, 1, 2], 3), ([5, 2, 1, 4], 2)])
+def test_only_the_changes_before_the_first_gap_count_as_known(numbers: list[int], known: int) -> None:
+    assert with_changes(numbers).known_changes == known
+
+
+def test_a_slot_is_vacant_until_a_later_change_adds_it() -> None:
+    changes = [
+        RunChange(number=3, vacated=(2,), removed=(0,)),
+        RunChange(number=2, added=(1, 2)),
+        RunChange(number=1, vacated=(1, 2, 3)),
+    ]
+    assert Membership(run_changes={change.number: change for change in changes}).vacant == {2, 3}
+
+
+EMPTY = {"peers": {}, "ended": {}, "run_changes": {}, "suspects": {}}
 
 
 @pytest.mark.parametrize(
@@ -119,8 +134,10 @@ EMPTY = {"peers": {}, "ended": {}, "retired": [], "suspects": {}}
         EMPTY | {"peers": {"0": {"incarnation": 0}}},
         EMPTY | {"peers": {"0": 3}},
         EMPTY | {"ended": {"0": None}},
-        EMPTY | {"retired": 3},
-        EMPTY | {"retired": [None]},
+        EMPTY | {"run_changes": 3},
+        EMPTY | {"run_changes": {"1": None}},
+        EMPTY | {"run_changes": {"0": RunChange(number=1).to_json()}},
+        EMPTY | {"run_changes": {"1": RunChange(number=1).to_json() | {"vacated": [None]}}},
     ],
 )
 def test_an_invalid_membership_is_refused(value: Any) -> None:

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from elastic_train.lighthouse.members import TEXT_LIMIT, Member, Membership, PeerEntry, RegistryStart
+from elastic_train.lighthouse.members import TEXT_LIMIT, Member, Membership, PeerEntry, RegistryStart, RunChange
 from elastic_train.lighthouse.registry import IncarnationEnded, Registry, RegistryServer
 from elastic_train.lighthouse.registry_client import RegistrationRefused, RegistryClient
 from elastic_train.net.http_client import RequestFailed, RequestRefused, request_json
@@ -13,6 +13,7 @@ from tests.support.identities import TOKEN
 
 TIMEOUT_S = 30.0
 RANKS = ("http://127.0.0.1:1", "http://127.0.0.1:2")
+CHANGES = {1: RunChange(number=1, vacated=(3,)), 2: RunChange(number=2, added=(2,), settings={"optimizer.lr": 0.5})}
 
 
 def entry(incarnation: int) -> PeerEntry:
@@ -64,11 +65,12 @@ def test_an_end_reaches_every_client(keep, server: RegistryServer, client: Regis
     assert client.fetch_peers() == {}
 
 
-def test_retired_slots_stay_in_the_order_reported() -> None:
-    registry = Registry()
-    for slot in (3, 1, 3, 2):
-        registry.record_retired(slot)
-    assert registry.membership.retired == (3, 1, 2)
+def test_changes_count_by_their_numbers_in_whichever_order_they_are_reported() -> None:
+    registry, known = Registry(), []
+    for number in (2, 2, 1, 2):
+        registry.record_change(CHANGES[number])
+        known.append(registry.membership.known_changes)
+    assert (known, registry.membership.run_changes) == ([0, 0, 2, 2], CHANGES)
 
 
 def test_a_newer_incarnation_proves_that_the_older_is_gone(
@@ -111,7 +113,7 @@ def test_a_registry_that_starts_anew_revives_no_replica(keep, server: RegistrySe
 
 
 def test_a_registry_serves_its_initial_membership(keep) -> None:
-    membership = Membership(peers={0: entry(1)}, ended={0: 0, 2: 5}, retired=(3, 2))
+    membership = Membership(peers={0: entry(1)}, ended={0: 0, 2: 5}, run_changes=CHANGES)
     server = RegistryServer("127.0.0.1", 0, TOKEN, registry=Registry(start=RegistryStart(membership=membership)))
     try:
         newcomer = keep(RegistryClient(server.url, TOKEN))
@@ -128,8 +130,8 @@ def test_clients_resend_the_membership_to_a_restarted_registry(
 ) -> None:
     client.register(0, 1, RANKS)
     client.report_ended(1, 0)
-    for slot in (3, 2):
-        client.report_retired(slot)
+    for change in CHANGES.values():
+        client.report_change(change)
     port = int(server.url.rpartition(":")[2])
     server.close()
     assert not client.refresh()
@@ -139,7 +141,7 @@ def test_clients_resend_the_membership_to_a_restarted_registry(
     try:
         assert client.refresh()
         assert keep(RegistryClient(server.url, TOKEN)).fetch_membership() == Membership(
-            peers={0: entry(1)}, ended={1: 4}, retired=(3, 2), suspects={1: 3}
+            peers={0: entry(1)}, ended={1: 4}, run_changes=CHANGES, suspects={1: 3}
         )
     finally:
         successor.close()
@@ -188,9 +190,7 @@ def test_an_outage_of_the_registry_logs_two_lines(
 REGISTRATION = {"slot": 0, "incarnation": 0, "addresses": list(RANKS)}
 
 
-@pytest.mark.parametrize(
-    "target", ["/roll", "/register", "/ended", "/served", "/donors", "/taken", "/retired", "/vote"]
-)
+@pytest.mark.parametrize("target", ["/roll", "/register", "/ended", "/served", "/donors", "/taken", "/change", "/vote"])
 def test_a_client_without_the_token_gets_401(keep, server: RegistryServer, client: RegistryClient, target: str) -> None:
     with pytest.raises(RequestRefused, match="401"):
         keep(RegistryClient(server.url, "another")).send(target, REGISTRATION).result(TIMEOUT_S)

@@ -8,6 +8,7 @@ from elastic_train.lighthouse.members import (
     DonorRequest,
     LinkReport,
     Member,
+    RunChange,
     ServedState,
     WaitReport,
     parse,
@@ -20,6 +21,7 @@ from tests.support.identities import TOKEN
 TIMEOUT_S = 30.0
 RANKS = ("http://127.0.0.1:1", "http://127.0.0.1:2")
 HASH = -(2**63)
+CHANGES = {1: RunChange(number=1, vacated=(3,)), 2: RunChange(number=2, settings={"optimizer.lr": 0.5}, saves=True)}
 
 
 def hold(client: RegistryClient, slot: int, outer_step: int, incarnation: int = 0) -> None:
@@ -80,7 +82,7 @@ def test_no_client_waits_for_a_registry_that_is_away(server: RegistryServer, cli
     hold(client, 0, 4)
     client.release_donors(Member(0, 0))
     assert offer_to(client, 1) is None
-    assert not client.report_retired(2)
+    client.report_change(CHANGES[1])
     assert not client.report_links(LinkReport(Member(0, 0), 0, (1,)))
     assert client.report_wait(WaitReport(Member(0, 0), 0, 1.0)) == ()
     assert client.fetch_cut_off(Member(0, 0)) is None
@@ -93,39 +95,54 @@ def test_a_replica_learns_that_it_is_cut_off(client: RegistryClient) -> None:
     assert [client.fetch_cut_off(Member(slot, 0)) for slot in (0, 1)] == [(), (0,)]
 
 
-def test_every_client_learns_of_the_retired_in_one_order(keep, server: RegistryServer, client: RegistryClient) -> None:
+def test_every_client_learns_of_the_changes(keep, server: RegistryServer, client: RegistryClient) -> None:
     other = keep(RegistryClient(server.url, TOKEN))
-    for reporter, slot in ((client, 3), (other, 1), (client, 3)):
-        assert reporter.report_retired(slot)
-    assert client.fetch_membership().retired == other.fetch_membership().retired == (3, 1)
+    for reporter, number in ((client, 2), (other, 1), (client, 2)):
+        reporter.report_change(CHANGES[number])
+        assert reporter.refresh(TIMEOUT_S)
+    assert client.fetch_membership().run_changes == other.fetch_membership().run_changes == CHANGES
 
 
-def test_a_state_report_restores_donor_and_retirements_in_a_restarted_registry(
+def test_a_state_report_restores_donor_and_changes_in_a_restarted_registry(
     keep, server: RegistryServer, client: RegistryClient
 ) -> None:
     client.register(0, 1, RANKS)
     hold(client, 0, 4, incarnation=1)
-    client.report_retired(3)
-    client.report_retired(2)
+    client.report_change(CHANGES[1])
+    client.report_change(CHANGES[2])
     successor = successor_of(server)
     try:
         fresh = keep(RegistryClient(successor.url, TOKEN))
         hold(client, 0, 5, incarnation=1)
         assert client.refresh(TIMEOUT_S)
         assert offer_to(fresh, 1) == DonorOffer(5, HASH, (Member(0, 1),))
-        assert fresh.fetch_membership().retired == (3, 2)
+        assert fresh.fetch_membership().run_changes == CHANGES
     finally:
         successor.close()
 
 
-def test_the_order_of_the_retired_outlives_the_registry(keep, server: RegistryServer, client: RegistryClient) -> None:
-    client.report_retired(3)
-    successor = successor_of(server)
-    try:
-        assert client.report_retired(1)
-        assert keep(RegistryClient(successor.url, TOKEN)).fetch_membership().retired == (3, 1)
-    finally:
-        successor.close()
+def test_changes_outlive_the_registry_and_one_from_its_outage_arrives_later(
+    keep, server: RegistryServer, client: RegistryClient
+) -> None:
+    client.report_change(CHANGES[1])
+    server.close()
+    client.report_change(CHANGES[2])
+    successor = keep(successor_of(server))
+
+    assert client.refresh(TIMEOUT_S)
+    assert keep(RegistryClient(successor.url, TOKEN)).fetch_membership().run_changes == CHANGES
+
+
+def test_a_replica_resends_the_changes_that_it_has_only_heard_of(
+    keep, server: RegistryServer, client: RegistryClient
+) -> None:
+    server.registry.record_change(CHANGES[1])
+    assert client.fetch_membership().known_changes == 1
+    successor = keep(successor_of(server))
+    successor.registry.record_change(CHANGES[2])
+
+    assert client.refresh(TIMEOUT_S)
+    assert keep(RegistryClient(successor.url, TOKEN)).fetch_membership().run_changes == CHANGES
 
 
 MEMBER = {"slot": 1, "incarnation": 0}
@@ -133,7 +150,7 @@ GOOD_REQUEST = DonorRequest(Member(1, 0), "a", 0, None, 1, None, ())._asdict()
 GOOD_STATE = {"member": [1, 0], "commit": [1, 5], "state_hash": 1, "host": "a b.é", "load": 0}
 GOOD_HOLDING = {"member": [1, 0], "epoch": [0, 1], "commit": [1, 5], "number": 1}
 GOOD_VOTE = GOOD_HOLDING | {"parent": [0, 0], "participants": 1, "state_hash": None, "gives_up": False}
-GOOD_WAIT = {"member": [1, 0], "rank": 0, "waited_s": None, "quorum": None}
+GOOD_WAIT = {"member": [1, 0], "rank": 0, "waited_s": None, "quorum": None, "window_s": 2.0}
 GOOD_LINKS = {"member": [1, 0], "rank": 0, "unreached": []}
 GOOD_PROGRESS = MEMBER | {"outer_step": -1, "at_sync": True, "left": False, "is_member": True, "quorum": 0}
 
@@ -176,8 +193,13 @@ def test_a_valid_request_body_is_accepted(client: RegistryClient, target: str, b
         ("/donors", {**GOOD_REQUEST, "avoid": [[0]]}),
         ("/donors", {**GOOD_REQUEST, "avoid": [[0, "x"]]}),
         ("/taken", {"slot": 0}),
-        ("/retired", {"slot": None}),
-        ("/retired", 3),
+        ("/change", 3),
+        ("/change", CHANGES[1].to_json() | {"number": 0}),
+        ("/change", CHANGES[1].to_json() | {"vacated": [None]}),
+        ("/change", CHANGES[1].to_json() | {"added": [-1]}),
+        ("/change", CHANGES[1].to_json() | {"settings": []}),
+        ("/change", CHANGES[1].to_json() | {"saves": 1}),
+        ("/waiting", {**GOOD_WAIT, "window_s": 0}),
         ("/holding", {**GOOD_HOLDING, "epoch": None}),
         ("/confirm", {**GOOD_HOLDING, "member": [1]}),
         ("/vote", {**GOOD_VOTE, "participants": 0}),

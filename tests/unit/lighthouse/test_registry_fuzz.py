@@ -32,18 +32,20 @@ from tests.support.mutations import changed, damaged, fuzz
 MEMBER = {"slot": 1, "incarnation": 2}
 PEER = MEMBER | {"addresses": ["http://127.0.0.1:1"]}
 HOLDING = {"member": [1, 2], "epoch": [0, 1], "commit": [3, 7], "number": 1}
+SETTINGS = {"optimizer.lr": 0.5, "diloco.sync_every_from_step": {"20": 5}, "training.sources": [{"dataset": "a"}]}
+CHANGE = {"number": 1, "added": [2], "removed": [1], "vacated": [3], "settings": SETTINGS, "saves": True}
 REQUESTS = {
     "/register": PEER,
     "/suspect": MEMBER,
     "/ended": MEMBER,
-    "/retired": {"slot": 1},
+    "/change": CHANGE,
     "/taken": MEMBER,
     "/served": {"member": [1, 2], "commit": [3, 7], "state_hash": -5, "host": "a", "load": 0},
     "/progress": MEMBER | {"outer_step": 3, "at_sync": True, "left": False, "is_member": True, "quorum": 7},
     "/holding": HOLDING,
     "/confirm": HOLDING,
     "/vote": HOLDING | {"commit": [4, 8], "parent": [3, 7], "participants": 1, "state_hash": -5, "gives_up": False},
-    "/waiting": {"member": [1, 2], "rank": 0, "waited_s": 2.5, "quorum": 5},
+    "/waiting": {"member": [1, 2], "rank": 0, "waited_s": 2.5, "quorum": 5, "window_s": 2.0},
     "/commit_log": {},
     "/links": {"member": [1, 2], "rank": 0, "unreached": [0]},
     "/cut_off": MEMBER,
@@ -79,7 +81,10 @@ def test_the_requests_are_valid_before_they_are_changed(target: str) -> None:
 @example(sent=("/register", PEER | {"addresses": []}))
 @example(sent=("/register", PEER | {"addresses": ["\ud800"]}))
 @example(sent=("/ended", MEMBER | {"incarnation": INT64}))
-@example(sent=("/retired", {"slot": REPLICA_LIMIT}))
+@example(sent=("/change", CHANGE | {"vacated": [REPLICA_LIMIT]}))
+@example(sent=("/change", CHANGE | {"number": INT64 - 1}))
+@example(sent=("/change", CHANGE | {"settings": {"optimizer.lr": "\ud800"}}))
+@example(sent=("/change", CHANGE | {"settings": {"optimizer.lr": 10**400}}))
 def test_a_request_is_refused_or_leaves_a_registry_that_clients_accept(sent: tuple[str, Any]) -> None:
     with running() as (server, sender):
         answer = sender.send(*sent)
@@ -107,14 +112,14 @@ def test_a_verdict_fits_a_broadcast_or_is_refused(answer: Any) -> None:
 
 
 @fuzz()
-@given(changed({"peers": {"1": PEER}, "ended": {"0": 3}, "retired": [2], "suspects": {"0": 3}}))
-@example({"peers": {"1": PEER | {"addresses": []}}, "ended": {}, "retired": [], "suspects": {}})
+@given(changed({"peers": {"1": PEER}, "ended": {"0": 3}, "run_changes": {"1": CHANGE}, "suspects": {"0": 3}}))
+@example({"peers": {"1": PEER | {"addresses": []}}, "ended": {}, "run_changes": {}, "suspects": {}})
 def test_a_membership_is_usable_or_refused(answer: Any) -> None:
     try:
         membership = Membership().merged(parse(Membership, answer))
     except ValueError:
         return
-    assert all(0 <= slot < REPLICA_LIMIT for slot in (*membership.peers, *membership.ended, *membership.retired))
+    assert all(0 <= slot < REPLICA_LIMIT for slot in (*membership.peers, *membership.ended, *membership.vacant))
     assert all(entry.addresses and 0 <= entry.incarnation < INT64 for entry in membership.peers.values())
     assert parse(Membership, json.loads(json.dumps(membership.to_json()))) == membership
 

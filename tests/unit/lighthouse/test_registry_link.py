@@ -9,7 +9,7 @@ from contextlib import closing, suppress
 
 import psutil
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from elastic_train.lighthouse import registry_link
@@ -23,6 +23,7 @@ from elastic_train.lighthouse.members import (
     PeerEntry,
     Readiness,
     ReplicaProgress,
+    RunChange,
     parse,
 )
 from elastic_train.lighthouse.registry import RegistryServer
@@ -164,7 +165,9 @@ CHANGES = st.builds(
         Membership,
         peers=st.dictionaries(SLOTS, st.builds(PeerEntry, incarnation=NUMBERS, addresses=st.just(RANKS)), max_size=2),
         ended=st.dictionaries(SLOTS, NUMBERS, max_size=1),
-        retired=NUMBERS.map(lambda count: (2, 0, 1)[:count]),
+        run_changes=st.sets(st.integers(1, 4)).map(
+            lambda numbers: {n: RunChange(number=n, added=(n,)) for n in numbers}
+        ),
     ),
     progress=st.dictionaries(
         SLOTS, st.builds(ReplicaProgress, NUMBERS, NUMBERS, st.booleans(), st.booleans(), st.booleans(), NUMBERS)
@@ -178,6 +181,13 @@ CHANGES = st.builds(
 
 @fuzz()
 @given(st.lists(st.tuples(CHANGES, st.booleans())))
+@example(
+    [
+        (Changes(progress={2: AT_SYNC._replace(incarnation=3)}), True),
+        (Changes(progress={2: AT_SYNC._replace(incarnation=2)}), False),
+        (Changes(membership=Membership(peers={2: PeerEntry(incarnation=3, addresses=RANKS)})), True),
+    ]
+)
 def test_the_changes_add_up_to_the_whole_however_many_are_sent_at_once(steps):
     original, copy, version = VersionedState(), VersionedState(), 0
     for changes, is_sent in steps:
@@ -201,7 +211,12 @@ def test_a_change_names_only_its_own_slot():
 @given(
     changed(
         {
-            "membership": {"peers": {}, "ended": {"0": 3}, "retired": [2], "suspects": {}},
+            "membership": {
+                "peers": {},
+                "ended": {"0": 3},
+                "run_changes": {"1": RunChange(number=1, vacated=(2,)).to_json()},
+                "suspects": {},
+            },
             "epoch": [1, 2],
             "progress": {"1": list(AT_SYNC)},
             "readiness": {"1": PLANNING.to_json()},

@@ -53,8 +53,8 @@ def awaited(registry):
     return [member.slot for member in registry.awaited()]
 
 
-def wait(registry, slot, waited_s, quorum=None):
-    return registry.record_wait(WaitReport(Member(slot, 0), 0, waited_s, quorum))
+def wait(registry, slot, waited_s, quorum=None, window_s=None):
+    return registry.record_wait(WaitReport(Member(slot, 0), 0, waited_s, quorum, window_s))
 
 
 def test_without_a_window_a_member_is_awaited_until_it_is_known_dead():
@@ -99,6 +99,34 @@ def test_a_late_member_is_not_awaited_and_is_named_to_the_ranks_whose_window_is_
     assert [wait(registry, slot, GRACE_S) for slot in (0, 1)] == [set(), {2}]
     assert awaited(registry) == [0, 1]
     assert registry.record_wait(WaitReport(Member(0, 0), 1, 1.0)) == set()
+
+
+@pytest.mark.parametrize(("first_s", "window_s"), [(None, 2.0), (GRACE_S, 2.0), (GRACE_S, 20.0)])
+def test_the_window_is_the_one_that_the_holders_of_the_head_report(first_s, window_s):
+    registry = training(START, START, grace_s=first_s)
+    assert (wait(registry, 0, window_s - 0.5, window_s=window_s), awaited(registry)) == (set(), [0, 1])
+    assert (wait(registry, 0, window_s, window_s=window_s), awaited(registry)) == ({1}, [0])
+
+
+def test_a_joiner_with_the_window_of_the_config_does_not_bring_it_back():
+    registry = training(START, START, grace_s=2.0)
+    wait(registry, 0, 1.0, window_s=20.0)
+    join(registry, 2, commit=None)
+
+    assert wait(registry, 2, 10.0, window_s=2.0) == set()
+    assert wait(registry, 0, 10.0) == set()
+
+
+def test_none_is_late_once_the_window_is_taken_away_and_the_ranks_report_no_more():
+    registry = training(START, START, grace_s=GRACE_S, clock=(clock := ManualClock()))
+    assert wait(registry, 0, GRACE_S, window_s=GRACE_S) == {1}
+    clock.advance(GRACE_S)
+
+    progress(registry, 0, at_sync=True)
+
+    for _ in range(20):
+        assert awaited(registry) == [0, 1]
+        clock.advance(1.0)
 
 
 def test_a_member_that_wakes_up_stays_late_in_its_attempt_only():

@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from elastic_train.diloco.engine import NoPeerState, Sync, SyncKind
+from elastic_train.lighthouse.members import RunChange
 from elastic_train.replica.drain_request import DrainNow, DrainRequest
 from elastic_train.replica.engines.elastic.adapter import ElasticAdapter
 from elastic_train.replica.health.heartbeat import Phase
@@ -185,3 +186,19 @@ def test_every_slot_reports_the_data_that_a_commit_has_read(slot: int) -> None:
     loop._log_commit(Sync(kind=SyncKind.COMMITTED, outer_step=3, participants=(0, 1)))
 
     assert loop._data_events.calls == [("log_progress", 3)]
+
+
+@pytest.mark.parametrize(
+    ("added_in", "participants", "has_unsynced_steps", "stays"),
+    [(0, (0, 1), False, False), (0, (0, 1), True, True), (0, (1,), False, True), (2, (0, 1), False, True)],
+    ids=["handed over", "a fragment is left", "no heir has its steps", "its predecessor was removed"],
+)
+def test_a_removed_replica_leaves_once_one_that_stays_has_all_its_steps(
+    added_in: int, participants: tuple[int, ...], has_unsynced_steps: bool, stays: bool
+) -> None:
+    loop = make_loop(Sync(kind=SyncKind.COMMITTED, outer_step=3, participants=participants), drains=False)
+    loop.context = make_rank_context(make_incarnation(slot=1, added_in=added_in))
+    loop.context.live.take([RunChange(number=1, removed=(1,))], 3, None)
+    loop.engine.has_unsynced_steps = has_unsynced_steps
+
+    assert loop._train_interval(list) is stays

@@ -22,6 +22,7 @@ from elastic_train.replica.engines.torchft.state import export_state, load_state
 from elastic_train.replica.training_state import StepCounters, TrainingState, largest_lr, load_moments, moments
 from elastic_train.tensors.shards import StateMismatch
 from tests.support.char_tokenizer import CharTokenizer
+from tests.support.ranks import make_incarnation
 from tests.support.torchft_replicas import lighthouse, member
 
 SHARDS = 3
@@ -31,7 +32,7 @@ class Rank(TrainingState):
     """A model of two parts that learns to predict the next byte."""
 
     def __init__(self, engine, **fields):
-        super().__init__(counters=StepCounters(), **fields)
+        super().__init__(counters=StepCounters(), live=make_incarnation().make_live_config(), **fields)
         self.engine = engine
 
     def export(self):

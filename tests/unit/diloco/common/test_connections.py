@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from elastic_train.config import DilocoConfig
+from elastic_train.config import DilocoConfig, RunConfig
 from elastic_train.diloco.common import connections as connections_module
 from elastic_train.diloco.common import link_probe
 from elastic_train.diloco.common.commit import HeldCommit
@@ -14,6 +14,8 @@ from elastic_train.diloco.common.connections import Connections
 from elastic_train.diloco.common.settings import EngineSettings
 from elastic_train.diloco.engine import SyncFailed
 from elastic_train.diloco.replica_group import ReplicaBroken
+from elastic_train.diloco.revision import LiveConfig
+from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.futures import in_daemon_thread
 from elastic_train.lighthouse.members import CommitId, Member
@@ -43,10 +45,10 @@ def connect(registry, keep, monkeypatch):
         settings = EngineSettings(
             slot=slot, incarnation=0, host=HOST, lighthouse="", token=TOKEN, config_digest=0, largest_step=1.0
         )
-        client = keep(RegistryClient(registry.url, TOKEN))
+        client, run_config = keep(RegistryClient(registry.url, TOKEN)), RunConfig(diloco=DilocoConfig(**config))
         connections = Connections(
             settings,
-            config=DilocoConfig(**config),
+            live=LiveConfig(run_config, OuterSchedule.of(run_config)),
             replica_group=replica_group,
             group=Group(connect_s=WAIT_S, timeout_s=WAIT_S),
             request=request_that_says(*answers),

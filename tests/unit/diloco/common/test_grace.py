@@ -26,7 +26,7 @@ class Rank:
         self.peer_group = SimpleNamespace(is_busy=False, completed_at=0.0)
         runtime = SimpleNamespace(
             monotonic=self.clock.monotonic,
-            Event=lambda: SimpleNamespace(wait=self._wait),
+            Event=self._make_event,
             Thread=lambda target, args, **_: SimpleNamespace(start=lambda: self.threads.append(lambda: target(*args))),
         )
         monkeypatch.setattr(grace, "runtime", runtime)
@@ -35,17 +35,22 @@ class Rank:
         )
         self.timer.expects_peers_at = 0.0
 
-    def run(self, seconds):
+    def run(self, seconds, thread=-1):
         """Let the timer's thread run for so long, and return what it has reported."""
         self.until, self.reports = self.clock.monotonic() + seconds, []
-        self.threads[0]()
+        self.threads[thread]()
         return self.reports
+
+    def _make_event(self):
+        event = SimpleNamespace(wait=self._wait, set=lambda: setattr(event, "wait", lambda seconds: True))
+        return event
 
     def _wait(self, seconds):
         self.clock.advance(min(seconds, left_s := self.until - self.clock.monotonic()))
         return seconds > left_s
 
-    def _report(self, waited_s, quorum):
+    def _report(self, waited_s, quorum, window_s):
+        self.window_s = window_s
         assert quorum == (self.request.quorum and self.request.quorum.key)
         self.reports.append(waited_s)
         return self.late()
@@ -118,3 +123,24 @@ def test_an_answer_that_events_have_overtaken_ends_nothing(rank, change):
     rank.run(7)
     rank.late = late
     assert (rank.run(1), rank.reasons) == ([GRACE_S], [])
+
+
+@pytest.mark.parametrize("first_s", [None, GRACE_S])
+def test_a_rank_reports_by_a_new_window_and_names_it(monkeypatch, first_s):
+    rank = Rank(monkeypatch, first_s)
+    rank.peer_group.is_busy = True
+
+    rank.timer.set_window(4.0)
+
+    assert (rank.run(3), rank.window_s) == ([1, 2, 3], 4.0)
+
+
+def test_a_window_has_one_thread_which_ends_when_it_is_replaced_or_taken_away(rank):
+    rank.peer_group.is_busy = True
+    rank.timer.set_window(GRACE_S)
+    assert len(rank.threads) == 1
+
+    rank.timer.set_window(4.0)
+    rank.timer.set_window(None)
+
+    assert (len(rank.threads), rank.run(20, thread=0), rank.run(20, thread=1)) == (2, [], [])

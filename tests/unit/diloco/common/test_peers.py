@@ -8,7 +8,7 @@ import torch
 
 from elastic_train.diloco.common.peers import Peers
 from elastic_train.diloco.common.settings import TransferSettings
-from elastic_train.lighthouse.members import CommitId, DonorOffer, Member, ReplicaProgress, ServedState
+from elastic_train.lighthouse.members import CommitId, DonorOffer, Member, ReplicaProgress, RunChange, ServedState
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.peer_ckpt.client import Fetched, PeerClient, TransferFailed
@@ -135,13 +135,15 @@ def test_each_rank_probes_the_same_rank(world: World) -> None:
     assert [peers.reaches(0, TIMEOUT_S) for peers in ranks] == [False, True]
 
 
-def test_a_vacant_slot_counts_as_reached_only_once_it_is_retired(world: World) -> None:
+def test_a_vacant_slot_counts_as_reached_only_while_it_is_vacated(world: World) -> None:
     peers = world.peers()
     assert (peers.reaches(0, TIMEOUT_S), peers.host_of(0)) == (False, "")
 
-    world.registry_client.report_retired(0)
-
+    world.registry_client.report_change(RunChange(number=1, vacated=(0,)))
     wait_until(lambda: peers.reaches(0, TIMEOUT_S))
+
+    world.registry_client.report_change(RunChange(number=2, added=(0,)))
+    wait_until(lambda: not peers.reaches(0, TIMEOUT_S))
 
 
 def test_a_suspect_is_known_before_its_end_and_after_a_later_one(world: World) -> None:

@@ -28,7 +28,10 @@ REPORTS = st.builds(
     layout_digest=INT64,
     loss=st.floats(),
     grad_norm=st.floats(),
-    retired=COUNT,
+    known_changes=COUNT,
+    overlaps=st.booleans(),
+    data_slot=COUNT,
+    passes=COUNT,
     norm=SIZE,
     largest=SIZE,
     lr_sum=SIZE,
@@ -69,7 +72,7 @@ def member(
         layout_digest=layout,
         loss=2.5,
         grad_norm=1.25,
-        retired=0,
+        known_changes=0,
     )
 
 
@@ -81,7 +84,7 @@ def same(a: float, b: float) -> bool:
 def test_a_report_survives_a_round_trip(report: MemberReport) -> None:
     ints = report.to_ints()
 
-    assert len(ints) == 23
+    assert len(ints) == 26
     assert all(type(value) is int and -(2**63) <= value < 2**63 for value in ints)
     back = MemberReport.from_ints(ints)
     for field in dataclasses.fields(MemberReport):
@@ -95,7 +98,7 @@ def test_an_integer_in_a_float_field_travels_as_a_float() -> None:
 
 
 def test_a_report_of_another_length_is_refused() -> None:
-    with pytest.raises(ValueError, match="has 23 integers, not 3"):
+    with pytest.raises(ValueError, match="has 26 integers, not 3"):
         MemberReport.from_ints([1, 2, 3])
 
 

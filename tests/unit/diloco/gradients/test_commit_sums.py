@@ -14,7 +14,7 @@ from tests.support.replica_groups import Alone
 from tests.support.sync_fakes import RecordedEvents
 
 REPORT = MemberReport(
-    outer_step=0, finite=True, state_hash=0, slot=0, incarnation=0, config_digest=0, layout_digest=0, retired=0
+    outer_step=0, finite=True, state_hash=0, slot=0, incarnation=0, config_digest=0, layout_digest=0, known_changes=0
 )
 QUORUM = SimpleNamespace(opening=SimpleNamespace(participants=[REPORT]), shares={0: None})
 
@@ -25,9 +25,9 @@ def make_log(hooks=None):
         replica_group=Alone(),
         sync_events=RecordedEvents(),
         peer_group=SimpleNamespace(take_bytes=lambda: 99),
+        live=SimpleNamespace(schedule=OuterSchedule(steps=100, sync_every=10, gradient_steps=100)),
     )
-    schedule = OuterSchedule(steps=100, sync_every=10, gradient_steps=100)
-    return CommitSums(connections, hooks, schedule, ()), connections.sync_events
+    return CommitSums(connections, hooks, ()), connections.sync_events
 
 
 def commit(log, outer_step, loss, labels=1):

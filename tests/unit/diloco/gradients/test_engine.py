@@ -10,7 +10,7 @@ from torch import nn
 
 from elastic_train.diloco.engine import Diverged
 from elastic_train.diloco.frozen import FrozenParameters
-from elastic_train.lighthouse.members import CommitId
+from elastic_train.lighthouse.members import CommitId, RunChange
 from tests.support.elastic_world import World
 from tests.support.gradient_world import MAX_NORM, SHAPE, GradientReplica, gradient_world, make_model, sample
 from tests.support.waiting import wait_until
@@ -138,7 +138,7 @@ def test_a_lone_replica_whose_frozen_weights_have_changed_fails_at_its_next_chec
 
 
 @pytest.mark.parametrize("is_suspect", [False, True])
-def test_a_lone_survivor_trains_for_retired_replicas_unless_their_data_may_be_deadly(is_suspect: bool) -> None:
+def test_a_lone_survivor_trains_for_vacated_slots_unless_their_data_may_be_deadly(is_suspect: bool) -> None:
     with gradient_world(4) as run:
         run.each(lambda replica: replica.until_step(2))
         survivor = run.replicas[2]
@@ -146,10 +146,21 @@ def test_a_lone_survivor_trains_for_retired_replicas_unless_their_data_may_be_de
             survivor.registry_client.report_suspect(0, 0)
         for slot in (0, 1):
             run.kill(slot)
-            survivor.registry_client.report_retired(slot)
-        wait_until(lambda: len(survivor.connections.peers.retired) == 2)
+        survivor.registry_client.report_change(RunChange(number=1, vacated=(0, 1)))
 
         survivor.until_step(4)
 
         check_against_one_process(survivor, [ALL] * 2 + [[2] if is_suspect else ALL] * 2)
         assert [call[1:3] for call in survivor.sync_events.of("note_once")] == [("smaller batch", 2)] * is_suspect
+
+
+def test_all_replicas_take_a_change_with_the_same_step_and_train_to_the_new_end() -> None:
+    with gradient_world(4) as run:
+        run.each(lambda replica: replica.until_step(1))
+        run.change(RunChange(number=1, settings={"training.steps": 6}, saves=True))
+
+        run.each(lambda replica: replica.until_step(6))
+
+        (taken,) = {(replica.live.revision.outer_step, replica.live.revision.writer) for replica in run.replicas}
+        assert taken == (3, (0, 0))
+        check_against_one_process(run.replicas[1], [ALL] * 6)

@@ -14,7 +14,7 @@ JOINER, OLD = (NO_STATE, 0, 0.0), (6, 5, 0.1)
 
 def report(slot, state, **changes):
     step, hashed, size = state
-    common = {"incarnation": 0, "config_digest": 0, "layout_digest": 0, "retired": 0} | changes
+    common = {"incarnation": 0, "config_digest": 0, "layout_digest": 0, "known_changes": 0} | changes
     return MemberReport(
         slot=slot, outer_step=step, state_hash=hashed, largest=size, finite=math.isfinite(size), **common
     )

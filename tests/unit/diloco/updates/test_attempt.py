@@ -75,7 +75,7 @@ class Member:
             numbering=self.numbering,
             peer_group=peer_group,
             reducer=Reducer(peer_group, make_codec(compression)),
-            outer=outer,
+            outer=lambda: outer,
             fragments=self.fragments,
             weighting=weighting,
             bucket_bytes=BUCKET_BYTES,
@@ -138,7 +138,7 @@ class World:
         """Anchor and momentum of the candidate, in float64."""
         state = self.members[0].fragments[fragment].committed
         anchor, momentum = state.anchor.double(), state.momentum.double()
-        outer = self.members[0].runner._outer
+        outer = self.members[0].runner._outer()
         g = outer.weight_decay * anchor
         for member, weight in zip(self.members, weights, strict=True):
             if weight:

@@ -201,7 +201,6 @@ def test_the_header_names_the_state_and_its_outer_step() -> None:
         "members": [[0, 3], [2, 0]],
         "quorum_count": [0, 0, 0],
         "recent": [],
-        "retired": [],
     }
 
 

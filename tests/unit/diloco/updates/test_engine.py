@@ -14,6 +14,7 @@ from elastic_train.config import DilocoConfig
 from elastic_train.diloco.common.peers import Peers
 from elastic_train.diloco.engine import Sync, SyncFailed, SyncKind
 from elastic_train.diloco.updates.outer_state import FlatFragment
+from elastic_train.lighthouse.members import Membership, RunChange
 from tests.support.elastic_world import (
     CONFIG,
     GRACE,
@@ -139,23 +140,33 @@ def test_a_shortened_interval_contributes_fewer_tokens(overlap_steps: int) -> No
         assert first.engine.steps_to_sync == 4
 
 
-def test_a_slot_retires_once_all_members_know_of_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    known: dict[int, tuple[int, ...]] = {0: (), 1: (), 2: ()}
-    monkeypatch.setattr(Peers, "retired", property(lambda peers: known[peers.slot]))
+def test_a_commit_takes_the_changes_that_all_members_know_of(monkeypatch: pytest.MonkeyPatch) -> None:
+    changes = [RunChange(number=1, added=(7,)), RunChange(number=2, added=(5,), vacated=(7,))]
+    known = [0, 0, 0]
+
+    def membership(peers: Peers) -> Membership:
+        run_changes = {change.number: change for change in changes[: known[peers.slot]]}
+        return replace(peers._registry.membership, run_changes=run_changes)
+
+    def sync() -> list[tuple[int, int, tuple[int, ...]]]:
+        run.interval()
+        revisions = [replica.live.revision for replica in run.replicas]
+        return [(revision.number, revision.outer_step, revision.replicas) for revision in revisions]
+
+    monkeypatch.setattr(Peers, "membership", property(membership))
     with world(2) as run:
-        known[0] = (7, 5)
-        assert [sync.retired for sync in run.interval()] == [(), ()]
+        known[0] = 2
+        assert sync() == [(0, 0, (0, 1, 2))] * 2
 
-        known[1] = (7,)
-        assert [sync.retired for sync in run.interval()] == [(7,), (7,)]
+        known[1] = 1
+        assert sync() == [(1, 2, (0, 1, 2, 7))] * 2
 
-        known[1] = (7, 5)
-        assert [sync.retired for sync in run.interval()] == [(5,), (5,)]
-        assert [sync.retired for sync in run.interval()] == [(), ()]
-        # A later joiner takes it over with the state.
+        known[1] = 2
+        assert sync() == sync() == [(2, 3, (0, 1, 2, 5))] * 2
+        # A later joiner takes them over with the state.
         late = run.add()
         late.engine.join()
-        assert late.engine._committed_state.retired == (7, 5)
+        assert late.live.revision == run.replicas[0].live.revision
 
 
 def test_a_run_goes_on_to_its_end_and_leaves_the_membership() -> None:
@@ -376,3 +387,25 @@ def test_replicas_of_different_speed_get_intervals_of_the_same_time() -> None:
             steps.append(done)
 
         assert steps == [8, 4]
+
+
+def test_all_replicas_change_their_interval_and_outer_optimizer_after_the_same_commit() -> None:
+    with world(2, replace(CONFIG, outer_lr=1.0, outer_momentum=0.5, outer_nesterov=False, weighting="uniform")) as run:
+        settings = {"diloco.sync_every": 4, "diloco.outer_momentum": 0.25}
+        run.change(RunChange(number=1, settings=settings))
+
+        run.each(Replica.until_committed)
+        assert [(replica.engine.steps_to_sync, replica.values()[0][0]) for replica in run.replicas] == [(4, 2.0)] * 2
+
+        run.each(Replica.until_committed)
+        assert [replica.values()[0][0] for replica in run.replicas] == [2.0 + 4.0 + 0.25 * 2.0] * 2
+        late = run.add()
+        late.engine.join()
+        assert (late.engine.next_step, late.engine.steps_to_sync) == (7, 4)
+
+
+def test_the_commit_after_the_last_step_takes_no_change() -> None:
+    with world(2, steps=2) as run:
+        run.change(RunChange(number=1, settings={"training.steps": 10}))
+        run.interval()
+        assert [replica.live.revision.number for replica in run.replicas] == [0, 0]

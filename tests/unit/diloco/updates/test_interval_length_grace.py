@@ -119,9 +119,9 @@ def test_a_replica_is_early_by_at_most_the_steps_that_it_has_skipped(
 def test_an_interval_is_empty_only_if_it_was_shortened_and_no_participant_has_trained() -> None:
     timing, interval = make_timing()
     idle, peer = replace(REPORT, tokens=0), replace(REPORT, slot=1)
-    timing.check_trained([idle])
+    timing.check_trained([idle], has_data=True)
     interval.shorten_to(0)
-    timing.check_trained([idle, peer])
+    timing.check_trained([idle, peer], has_data=True)
 
     with pytest.raises(EmptyInterval):
-        timing.check_trained([idle, replace(peer, outer_step=0)])
+        timing.check_trained([idle, replace(peer, outer_step=0)], has_data=True)

@@ -9,6 +9,8 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from elastic_train.config import RunConfig
+from elastic_train.config.live import ConfigHistory, with_settings
 from elastic_train.replica.checkpoint.completion import finish
 from elastic_train.replica.checkpoint.manifest_file import (
     MANIFEST,
@@ -18,6 +20,7 @@ from elastic_train.replica.checkpoint.manifest_file import (
     _checksum_of,
 )
 from elastic_train.replica.checkpoint.storage import check, has_resumable
+from tests.support.mutations import changed, fuzz
 
 FACTS = CheckpointInfo(step=1, outer_step=1, state_hash="00ff", full=True, origin={}, tokens=64)
 QUICK = settings(max_examples=150, derandomize=True, database=None)
@@ -65,6 +68,7 @@ def refusal(path: Path, manifest: bytes) -> str | None:
             int,
             tuple,
             int,
+            ConfigHistory,
         ]
         assert all(type(loss) is float for loss in facts.losses)
         assert min(facts.step, facts.outer_step, tokens, facts.restores) >= 0
@@ -119,3 +123,42 @@ def test_a_manifest_above_the_size_limit_is_refused(written: tuple[Path, str]) -
 
     assert refusal(path, intact.encode().ljust(MANIFEST_LIMIT)) is None
     assert f"the limit is {MANIFEST_LIMIT}" in str(refusal(path, intact.encode().ljust(MANIFEST_LIMIT + 1)))
+
+
+HISTORY = {
+    "changes": {"training.steps": [10, 20], "optimizer.lr": [0.1, 0.2], "training.sources": [[], [{"dataset": "a"}]]},
+    "chosen": {"diloco.outer_momentum": 0.5},
+}
+
+
+def with_history(intact: str, history: Any) -> bytes:
+    content = json.loads(intact)
+    content["facts"]["history"] = history
+    return sealed(content)
+
+
+def test_a_manifest_gives_its_history_and_that_of_an_earlier_release_has_none(written: tuple[Path, str]) -> None:
+    path, intact = written
+    assert refusal(path, with_history(intact, HISTORY)) is None
+    assert check(path).info.history == ConfigHistory(**HISTORY)
+
+    content = json.loads(intact)
+    del content["facts"]["history"]
+    assert refusal(path, sealed(content)) is None
+    assert check(path).info.history == ConfigHistory()
+
+
+@fuzz()
+@given(history=changed(HISTORY))
+@example(history={"changes": {"training.steps": []}, "chosen": {}})
+@example(history={"changes": {"training.steps": [10, "many"]}, "chosen": {}})
+@example(history={"changes": {"training.steps": [10, None]}, "chosen": {}})
+@example(history={"changes": {}, "chosen": {"diloco.outer_momentum": "high"}})
+def test_a_damaged_history_is_refused_or_has_values_that_a_config_takes(
+    written: tuple[Path, str], history: Any
+) -> None:
+    path, intact = written
+
+    if refusal(path, with_history(intact, history)) is None:
+        read = check(path).info.history
+        with_settings(RunConfig(), {**read.chosen, **{key: read.latest(key, None) for key in read.changes}})

@@ -65,14 +65,15 @@ class Rank(Trainer):
 
     def __init__(self, config: RunConfig, folder: Path) -> None:
         super().__init__(translate(config, slot=1, run_dir=folder))
-        self.incarnation = SimpleNamespace(slot=1, config=config)
         self.heartbeat = RecordedHeartbeat()
         self.engine = Engine(self)
         self.events: list[tuple[Any, ...]] = []
         self.sync_events = SimpleNamespace(
             on_validated=lambda *values: self.events.append(values[:5]), note=lambda text: self.events.append((text,))
         )
-        context = make_rank_context(self.incarnation, heartbeat=self.heartbeat, sync_events=self.sync_events)
+        incarnation = SimpleNamespace(slot=1, config=config)
+        context = make_rank_context(incarnation, heartbeat=self.heartbeat, sync_events=self.sync_events)
+        self.live = context.live
         self.evaluator = Evaluator(
             context,
             self.model_parts,
@@ -132,10 +133,10 @@ def test_the_anchor_is_evaluated_and_the_training_does_not_notice(rank: Rank) ->
     assert trained != at_the_start
     before = rank.everything()
 
-    rank.incarnation.config = replace(rank.incarnation.config, diloco=DilocoConfig(fragments=2))
+    rank.live.config = replace(rank.live.config, diloco=DilocoConfig(fragments=2))
     assert rank.evaluate()[2] == at_the_start
 
-    rank.incarnation.config = replace(rank.incarnation.config, diloco=DilocoConfig())
+    rank.live.config = replace(rank.live.config, diloco=DilocoConfig())
     rank.engine.outer_step = 1
     rank.evaluator.make_up(rank.engine, 1, trained=True)
     rank.evaluator.evaluate_idle(rank.engine)
@@ -150,7 +151,7 @@ def test_the_anchor_is_evaluated_and_the_training_does_not_notice(rank: Rank) ->
 def test_loss_and_tokens_are_those_of_all_documents(rank: Rank, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rank.validator.config, "steps", -1)
     (model,) = rank.model_parts
-    source = find_source(rank.incarnation.config.validation.dataset, "")
+    source = find_source(rank.live.config.validation.dataset, "")
     documents = open_documents(source, 1).shard(0).documents(ShardPosition(epoch=1))
     inputs, labels, offsets = [], [], []
     for document in documents:
@@ -193,14 +194,14 @@ def test_a_lost_evaluation_is_made_once_and_costs_no_step(rank: Rank, monkeypatc
         return [event[0] for event in rank.events]
 
     rank.engine.left_out.clear()
-    config = replace(rank.incarnation.config, validation=replace(rank.incarnation.config.validation, freq=20))
-    monkeypatch.setattr(rank.incarnation, "config", config)
+    config = replace(rank.live.config, validation=replace(rank.live.config.validation, freq=20))
+    monkeypatch.setattr(rank.live, "config", config)
     assert evaluated(2, at=2) == [2]
     assert evaluated(2, at=2) == []
     assert evaluated(4, at=5) == [5]
     # That is another replica's turn.
     assert evaluated(5, at=6) == []
-    monkeypatch.setattr(rank.incarnation, "config", replace(config, diloco=DilocoConfig(overlap_steps=2)))
+    monkeypatch.setattr(rank.live, "config", replace(config, diloco=DilocoConfig(overlap_steps=2)))
     assert evaluated(6, at=6) == []
     assert evaluated(6, at=7, trained=False) == [7]
     assert rank.engine.left_out == []
@@ -228,8 +229,8 @@ def test_evaluation_before_the_first_step_has_that_steps_timeout(
     rank: Rank, monkeypatch: pytest.MonkeyPatch, has_trained: bool, phase: Phase
 ) -> None:
     phases: list[Phase] = []
-    recovery = replace(rank.incarnation.config.recovery, evaluate_hang_timeout_s=1e-9)
-    monkeypatch.setattr(rank.incarnation, "config", replace(rank.incarnation.config, recovery=recovery))
+    recovery = replace(rank.live.config.recovery, evaluate_hang_timeout_s=1e-9)
+    monkeypatch.setattr(rank.live, "config", replace(rank.live.config, recovery=recovery))
     monkeypatch.setattr(rank, "has_trained", has_trained)
     monkeypatch.setattr(rank.heartbeat, "during", lambda phase: contextlib.nullcontext(phases.append(phase)))
 
@@ -262,9 +263,9 @@ def test_a_source_that_spares_nothing_is_left_out(
     )
     sources = tuple(SourceConfig(dataset=name) for name in (str(few), *others))
     config = replace(
-        rank.incarnation.config,
+        rank.live.config,
         model=ModelConfig(flavor="tiny"),
-        training=replace(rank.incarnation.config.training, sources=sources),
+        training=replace(rank.live.config.training, sources=sources),
         validation=ValidationConfig(enable=True, holdout=0.01, steps=1),
     )
     mixed, names = Rank(config, tmp_path), list[list[str]]()

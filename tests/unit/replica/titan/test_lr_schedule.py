@@ -3,6 +3,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+import hypothesis
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
@@ -90,15 +91,18 @@ ANY_SCHEDULE = st.builds(
 )
 
 
-def of_a_run(schedule: LRSchedulerConfig, steps: int) -> tuple[Any, Any]:
-    """The optimizers and the schedule as a trainer builds them, with Muon and both groups of AdamW."""
-    config = RunConfig(
+def config_of(schedule: LRSchedulerConfig, steps: int, lr: float) -> RunConfig:
+    return RunConfig(
         model=ModelConfig(flavor="tiny", hf_assets_path="/assets"),
-        optimizer=OptimizerConfig(name="Muon", lr=PEAK, decay_norms_and_embeddings=False),
+        optimizer=OptimizerConfig(name="Muon", lr=lr, decay_norms_and_embeddings=False),
         lr_scheduler=schedule,
         training=TrainingConfig(steps=steps),
     )
-    titan = translate(config, slot=0, run_dir=Path("/run"))
+
+
+def of_a_run(schedule: LRSchedulerConfig, steps: int, lr: float = PEAK) -> tuple[Any, Any]:
+    """The optimizers and the schedule as a trainer builds them, with Muon and both groups of AdamW."""
+    titan = translate(config_of(schedule, steps, lr), slot=0, run_dir=Path("/run"))
     model = nn.ModuleDict({"layers": nn.Linear(2, 2), "lm_head": nn.Linear(2, 2)})
     optimizers = titan.optimizer.build(model_parts=[model])
     return optimizers, titan.lr_scheduler.build(optimizers=optimizers, training_steps=steps)
@@ -129,3 +133,29 @@ def test_any_schedule_stays_between_0_and_its_peak(schedule: LRSchedulerConfig, 
         set_lr_step(schedulers, step)
         assert set(rates(optimizers)) == {walked[step]}
         assert schedulers.get_metrics() == {"lr/Muon": walked[step]}
+
+
+@hypothesis.settings(max_examples=30)
+@given(ANY_SCHEDULE, st.integers(1, 40), st.integers(1, 60), st.permutations([PEAK, 0.0, 0.2]), st.data())
+def test_after_a_change_the_rates_are_those_of_a_run_that_began_with_it(
+    schedule, first_steps, steps, peaks, data
+) -> None:
+    first_lr, lr, _ = peaks
+    step = data.draw(st.integers(0, min(first_steps, steps) - 1))
+    optimizers, schedulers = of_a_run(schedule, first_steps, first_lr)
+    advance(optimizers, schedulers, step)
+    first_rates = rates(optimizers)
+    fresh_optimizers, fresh = of_a_run(schedule, steps, lr)
+    advance(fresh_optimizers, fresh, step)
+
+    schedulers.follow(config_of(schedule, steps, lr), first_lr)
+
+    for _ in range(step, steps):
+        assert rates(optimizers) == pytest.approx(rates(fresh_optimizers), rel=1e-9, abs=1e-15)
+        assert schedulers.get_metrics() == {"lr/Muon": rates(optimizers)[0]}
+        advance(optimizers, schedulers, 1)
+        advance(fresh_optimizers, fresh, 1)
+    # The commit with the change may be lost.
+    set_lr_step(schedulers, step)
+    schedulers.follow(None, first_lr)
+    assert rates(optimizers) == first_rates

@@ -2,14 +2,15 @@
 
 import base64
 import threading
-from collections.abc import Collection
 from pathlib import Path
 from unittest.mock import MagicMock
 
 import pytest
 import torch
 
+from elastic_train.data.owners import ShardOwners
 from elastic_train.data.position import PositionTable, ShardPosition
+from elastic_train.diloco.revision import Revision
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.replica.checkpoint.completion import finish
@@ -21,6 +22,9 @@ from elastic_train.replica.training_state import StepCounters, TrainingState
 from tests.support.ranks import make_incarnation, make_rank_context
 
 START = PositionTable.start(3)
+OWNERS = ShardOwners.dealt([3], 1, (0, 1))
+REVISION = Revision(number=2, outer_step=1, replicas=(0, 1), intervals=((0, 10),))
+SHARED = {"owners": OWNERS.to_json(), "revision": REVISION.to_fields()}
 
 
 def make_state(dataloader=None, **fields):
@@ -30,6 +34,7 @@ def make_state(dataloader=None, **fields):
         lr_schedulers=MagicMock(),
         dataloader=dataloader,
         counters=StepCounters(7, 70),
+        live=make_rank_context().live,
         **fields,
     )
 
@@ -59,7 +64,7 @@ class Loader:
     def __init__(self) -> None:
         self.committed = START
         self.own = ShardPosition(document=4, samples=9)
-        self.retired: list[int] = []
+        self.owners = ShardOwners.dealt([3], 1, (2, 0, 1))
 
     def positions(self) -> PositionTable:
         return self.committed.replace({1: self.own})
@@ -67,10 +72,10 @@ class Loader:
     def commit(self, table: PositionTable) -> None:
         self.committed = table
 
-    def retire(self, slots: Collection[int]) -> None:
-        # Their shards begin where they are committed, so that must be known before.
+    def assign(self, owners: ShardOwners) -> None:
+        # New shards begin where they are committed, so that must be known before.
         assert self.committed != START
-        self.retired += slots
+        self.owners = owners
 
 
 @pytest.mark.parametrize(
@@ -83,12 +88,13 @@ def test_a_catch_up_keeps_reads_pending_that_the_peers_have_not_committed(
 ) -> None:
     loader = Loader()
     peers = START.replace({0: ShardPosition(document=8, samples=8), 1: included})
-    snapshot = Snapshot({"extra": {"positions": peers.to_list()}, "retired": [3]}, {})
+    snapshot = Snapshot({"extra": {"positions": peers.to_list(), **SHARED}}, {})
+    state = make_state(loader)
 
-    ElasticAdapter(make_rank_context(), make_state(loader), None).load_positions(snapshot, included=True)
+    ElasticAdapter(make_rank_context(), state, None).load_positions(snapshot, included=True)
 
     assert loader.committed == peers
-    assert loader.retired == [3]
+    assert (loader.owners, state.live.revision) == (OWNERS, REVISION)
     assert loader.positions().delta(loader.committed).tolist() == [[0] * 7, read, [0] * 7]
 
 
@@ -98,11 +104,9 @@ def test_a_joiner_with_older_moments_has_the_newer_positions_and_counters() -> N
     state.dataloader.restore = restored.append
     peers = START.replace({1: ShardPosition(document=3, samples=7)})
     rng = base64.b64encode(torch.get_rng_state().numpy()).decode()
-    extra = {"step": 9, "lr": 9, "tokens": 90, "rng": rng, "positions": peers.to_list()}
+    extra = {"step": 9, "lr": 9, "tokens": 90, "rng": rng, "positions": peers.to_list(), **SHARED}
 
-    ElasticAdapter(make_rank_context(), state, None).load_positions(
-        Snapshot({"extra": extra, "retired": []}, {}), included=False
-    )
+    ElasticAdapter(make_rank_context(), state, None).load_positions(Snapshot({"extra": extra}, {}), included=False)
 
     assert (restored, state.dataloader.committed) == ([peers], peers)
     assert state.counters == StepCounters(9, 90)

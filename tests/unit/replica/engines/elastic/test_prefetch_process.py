@@ -13,6 +13,7 @@ import pytest
 
 from elastic_train.config import RunConfig
 from elastic_train.replica.engines.elastic.prefetch_process import PrefetchProcess, finish_on_all_ranks, prefetches
+from tests.support.ranks import make_incarnation
 
 TIMEOUT_S = 30.0
 
@@ -84,4 +85,9 @@ def test_only_slow_builds_with_shared_memory_prefetch(
     config = RunConfig()
     config = replace(config, model=replace(config.model, flavor=flavor))
 
-    assert prefetches(replace(config, **{section: replace(getattr(config, section), **change)})) == expected
+    config = replace(config, **{section: replace(getattr(config, section), **change)})
+
+    assert prefetches(make_incarnation(config=config, joining=True)) == expected
+    assert not prefetches(make_incarnation(config=config))
+    # A successor has time however fast it builds.
+    assert prefetches(make_incarnation(config=config, joining=True, is_successor=True)) == (section != "peer_ckpt")
