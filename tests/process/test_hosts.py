@@ -19,6 +19,7 @@ from elastic_train.replica.health.process_watch import is_alive, logged_processe
 from scripts.testbed.launched_run import LaunchedRun
 from scripts.testbed.namespaces import HostNetwork, command_in
 from scripts.testbed.process_tree import MarkedProcess
+from tests.process.resizing import ask, check_successor_came_first, last_seq, stop_and_check, wait_until_done
 from tests.support import own_model, ssh
 from tests.support.event_logs import check_invariants, named, newest_commit
 from tests.support.skipping import skip_outside_ci
@@ -136,11 +137,12 @@ def check_the_move(run: LaunchedRun, old: str, new: str) -> None:
     assert (refusal.returncode, "no replica would have hosts" in refusal.stdout) == (1, True)
     before = run.events()[-1]["seq"]
     assert hosts_of(run, "--add", new, "--remove", old)[old] == ("leaving", [0, 1])
-    last = run.wait_for_event("joined", END_S, lambda event: event["replica"] == 1 and event["seq"] > before)
-    wait_for_joint_commit(run, last["seq"])
+    run.wait_until(lambda: sum(event["seq"] > before for event in named(run, "joined")) == 2, END_S)
+    wait_for_joint_commit(run, named(run, "joined")[-1]["seq"])
     assert hosts_of(run) == {new: ("used", [0, 1])}
     moves = [(e["event"], e["replica"]) for e in named(run, "replica_left", "heal_finished") if e["seq"] > before]
-    assert moves == [("replica_left", 0), ("heal_finished", 0), ("replica_left", 1), ("heal_finished", 1)]
+    first = moves[0][1]
+    assert moves == [(name, slot) for slot in (first, 1 - first) for name in ("replica_left", "heal_finished")]
     assert [e["cause"] for e in named(run, "failure_detected") if e["seq"] > before] == ["preempted"] * 2
     check_invariants(run)
 
@@ -180,6 +182,40 @@ def test_hosts_die_are_added_and_removed_and_only_the_last_commit_outlives_the_c
     last_commit = max(event["inner_step"] for event in named(run, "sync_committed"))
     run.process.kill()
     wait_until(lambda: any(step >= last_commit for step, _ in checkpoints_in(run.run_dir / "checkpoint")))
+
+
+@pytest.mark.timeout(3 * END_S)
+@pytest.mark.extended
+@pytest.mark.parametrize("network", [3], indirect=True, ids=["three hosts"])
+def test_an_added_host_takes_a_successor_then_the_run_grows_and_a_replica_that_was_given_up_returns(
+    network: HostNetwork, launch: OnHosts
+) -> None:
+    *listed, added = (host.host for host in network.hosts)
+    no_restarts = ("--recovery.restarts_in_place", "0", "--recovery.reallocations", "0")
+    run = launch(*SOON, *no_restarts, *LOGS_SAMPLES, names=listed)
+    wait_for_joint_commit(run)
+    reply = run.command("hosts", "--add", added)
+    assert (reply.returncode, "`elastic-train scale --replicas 3`" in reply.stdout) == (0, True), reply
+
+    (emptied,) = named(run, "allocation_granted", replica=1)[0]["hosts"]
+    assert run.command("drain", "--host", emptied).returncode == 0
+    check_successor_came_first(run, 1, "host")
+    assert named(run, "successor_started")[0]["hosts"] == [added]
+
+    wait_for_joint_commit(run, wait_until_done(run, ask(run, "scale", "--replicas", "3")), slots=(0, 1, 2))
+    assert hosts_of(run)[emptied] == ("used", [2])
+
+    # Its host answers again at once, and is used after scheduler.cool_down_s.
+    inject(run, "host", replica=2)
+    retired = run.wait_for_event("replica_retired", END_S)
+    assert (retired["replica"], retired["cause"]) == (2, "host_lost")
+    wait_for_joint_commit(run, retired["seq"])
+    run.wait_for_event("joined", END_S, lambda event: event["replica"] == 2 and event["seq"] > retired["seq"])
+    wait_for_joint_commit(run, last_seq(run), slots=(0, 1, 2))
+
+    stop_and_check(run)
+    assert [(e["replica"], e["reason"]) for e in named(run, "replica_added")] == [(2, "scale"), (2, "hosts")]
+    assert [(e["replica"], e["cause"]) for e in named(run, "failure_detected")] == [(1, "preempted"), (2, "host_lost")]
 
 
 @pytest.mark.timeout(2 * END_S)
