@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -125,10 +126,15 @@ class ConfigHistory:
             case {"changes": dict(changes), "chosen": dict(chosen)} if all(
                 isinstance(values, list) and values for values in changes.values()
             ):
-                return cls(
+                history = cls(
                     changes={key: values for key, values in changes.items() if key in CHANGING_KEYS},
                     chosen={key: setting for key, setting in chosen.items() if key in MOMENTUM_KEYS},
                 )
+                changed = [(key, setting) for key, values in history.changes.items() for setting in values]
+                with suppress(ConfigError):
+                    for key, setting in (*changed, *history.chosen.items()):
+                        with_settings(RunConfig(), {key: setting})
+                    return history
         raise ValueError("it is no history of a config")
 
     def latest(self, key: str, default: Any) -> Any:
