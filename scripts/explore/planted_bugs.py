@@ -25,6 +25,8 @@ class Change(NamedTuple):
 
 _LOG = "lighthouse.commit_log.CommitLog"
 _COMMIT = "diloco.common.commit"
+_STATE = "replica.training_state.TrainingState"
+_HAND_OVER = f"{_STATE}.hand_over_shards"
 _POLICY = "orchestrator.restart_policy.decide"
 
 BUGS: Mapping[str, tuple[Change, ...]] = {
@@ -114,7 +116,7 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
         Change("config.outer_settings.choose_merge_alpha", "{MERGE_ALPHA: _WITH_OVERLAP}", "{}"),
     ),
     "heal_keeps_the_read_position": (
-        Change("replica.training_state.TrainingState.load_positions", "self.dataloader.restore(positions)", "pass"),
+        Change(f"{_STATE}.load_counters", "self.dataloader.restore(self.dataloader.committed)", "pass"),
     ),
     "left_out_data_counts": (
         Change("diloco.updates.attempt.AttemptRunner._reduce", "clone() if is_participant", "clone() if True"),
@@ -133,6 +135,20 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
             "self.context.incarnation.slot == min(sync.participants) and self._data_events",
         ),
     ),
+    # Changes to a live run.
+    "absent_replica_gives_shards_up": (
+        Change(_HAND_OVER, "settled = set(participants)", "settled = {*slots, *leaving}"),
+    ),
+    "overlapping_replica_gives_shards_up": (Change(_HAND_OVER, ".difference(overlapping)", ""),),
+    "removed_replica_counts_as_dead": (Change(_HAND_OVER, "leaving=leaving", "leaving=()"),),
+    "removed_replica_drops_its_steps": (
+        Change("replica.loop.TrainingLoop._has_handed_over", " and not self.engine.has_unsynced_steps", ""),
+    ),
+    "joiner_lacks_the_revision": (
+        Change(f"{_STATE}.load_commit", 'self.live.load(Revision.from_fields(source["revision"]))', "pass"),
+    ),
+    "joiner_lacks_the_owners": (Change(f"{_STATE}.load_commit", '.from_json(source["owners"])', ""),),
+    "open_requests_never_end": (Change("orchestrator.requests.Requests.finish", "list(self._pending)", "()"),),
     # The controller.
     "a_failure_stops_the_run": (Change(_POLICY, 'failure.cause == "config_error"', "True"),),
     "a_failure_restores_all": (
