@@ -17,8 +17,8 @@ def test_every_cause_has_words_in_the_console_and_a_remedy():
 
 
 def test_exactly_the_events_of_the_console_name_words_of_their_lines():
-    # The line of a note is its own text.
-    assert {name for name, event in EVENTS.items() if event.console} == messages.FORMATTERS.keys() - {"note"}
+    own_text = {"note", "request_ended"}
+    assert {name for name, event in EVENTS.items() if event.console} == messages.FORMATTERS.keys() - own_text
 
 
 def test_those_words_are_in_the_messages():
