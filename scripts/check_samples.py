@@ -69,7 +69,7 @@ class Tokens:
     unlogged: frozenset[Part]
     """Contributions of replicas that died before logging their size."""
     by_life: Mapping[Life, int]
-    """``logged``, by who trained them."""
+    """``logged``, by the life that trained them."""
     total: int | None
     """With the unlogged ones, as the peers counted them; None unless the log has that figure for every commit."""
 
