@@ -1,5 +1,6 @@
 """What a resumed run takes over of the changes that were made while the runs before it trained."""
 
+import re
 import signal
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -197,6 +198,21 @@ def test_a_flag_of_the_job_overrides_the_resumed_runs_change_and_not_the_jobs_ow
     first = start(*job)
     first.save(200, {SYNC_EVERY: 20})
     assert [one.config.diloco.sync_every for one in (first, start(*job))] == [10, 20]
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("submit", "--print", "--scheduler.kind", "slurm"),
+        ("manifests", "--scheduler.kind", "kubernetes", "--scheduler.kubernetes.image", "example/elastic:1"),
+    ],
+)
+def test_a_job_is_told_which_of_its_values_are_flags(call, run, words) -> None:
+    run("a").save(100, {SYNC_EVERY: 50})
+    volume = ("--scheduler.kubernetes.volumes", f'["runs:{Path.cwd()}"]') if words[0] == "manifests" else ()
+    code, out, error = call(*words, *volume, "--resume", Path("a").resolve(), f"--{SYNC_EVERY}", "10")
+    assert code == 0, error
+    assert re.findall(r"--overriding=([\w.]+)", out) == [SYNC_EVERY]
 
 
 @pytest.mark.parametrize(("hosts", "replicas"), [("abc", 3), ("abcde", 4)])

@@ -12,6 +12,7 @@ import yaml
 
 from elastic_train.cli import train_commands
 from elastic_train.config import ConfigError, RunConfig, digest, load_config, to_toml
+from elastic_train.config.live import ConfigHistory
 from elastic_train.config.load import unknown
 from elastic_train.data.mixing import epochs_note
 from elastic_train.data.run_data import DATA_FILE, pin_data, to_json
@@ -84,14 +85,16 @@ def start(call, monkeypatch):
         signal.signal(number, handler)
 
 
-def save(run, step, sequences):
+def save(run, step, sequences, **fields):
     staging = Path(run, "checkpoint", "staging")
     staging.mkdir(parents=True)
     for name in ("config.toml", DATA_FILE):
         (staging / name).write_bytes(Path(run, name).read_bytes())
     origin = training_identity(load_config(Path(run, "config.toml"), {}, {}).config)
     tokens = sequences and 16 * sequences
-    info = CheckpointInfo(step=step, outer_step=step // 10, state_hash="", full=True, origin=origin, tokens=tokens)
+    info = CheckpointInfo(
+        step=step, outer_step=step // 10, state_hash="", full=True, origin=origin, tokens=tokens, **fields
+    )
     finish(staging, info, keep=0)
 
 
@@ -205,6 +208,13 @@ def test_other_epochs_count_what_the_resumed_run_has_read(start, flags, steps):
     # Checkpoints of the first release do not have the tokens.
     save("first", 50, None)
     save("first", 100, 700)
+    assert start("run", "--resume", "first", "--training.epochs", 3, *flags).config.training.steps == steps
+
+
+@pytest.mark.parametrize(("flags", "steps"), [((), 100 + 40), (("--orchestrator.replicas", 2), 100 + 200)])
+def test_other_epochs_count_with_the_replicas_that_the_run_has_grown_to(start, flags, steps):
+    start("run", FILE, "--run_dir", "first")
+    save("first", 100, 1000, history=ConfigHistory(changes={"orchestrator.replicas": [2, 10]}))
     assert start("run", "--resume", "first", "--training.epochs", 3, *flags).config.training.steps == steps
 
 
