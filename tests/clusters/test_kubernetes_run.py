@@ -3,8 +3,9 @@
 import ipaddress
 import itertools
 import re
+import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -14,12 +15,13 @@ from elastic_train.orchestrator.scheduler.kubernetes.manifests import INSTANCE_L
 from scripts.testbed.kubernetes import CHECKOUT, KubernetesTestbed
 from scripts.testbed.kubernetes_machine import wait_for
 from scripts.testbed.kubernetes_programs import ClusterFailed
-from scripts.testbed.launched_run import WITHOUT_HOLDOUT
+from scripts.testbed.launched_run import WITHOUT_HOLDOUT, process_of_rank
+from tests.process.resizing import CHANGE_S, check_whole_run, grow_and_shrink
 from tests.support import own_model
 from tests.support.controller_jobs import kill_controller, last_commit
 from tests.support.event_logs import check_invariants, named
 from tests.support.probe_pods import Port, reached, start_probes
-from tests.support.whole_runs import LEISURELY
+from tests.support.whole_runs import LEISURELY, LOGS_SAMPLES
 
 RUN = "elastic-train-llama3-tiny"
 TRAIN_S = 200
@@ -55,7 +57,7 @@ class AppliedRun:
         logs = [folder / "events.jsonl" for folder in self.folders()[number - 1 : number]]
         return [event for log in logs for event in read_all(log) if kind in ("", event["event"])]
 
-    def wait(self, condition: Callable[[], object], failure: str) -> None:
+    def wait(self, condition: Callable[[], object], failure: str, timeout_s: float = TRAIN_S) -> None:
         polls = itertools.count(1)
 
         def job_has_failed() -> bool:
@@ -65,8 +67,38 @@ class AppliedRun:
             status = self.cluster.get("-n", self.namespace, f"job/{RUN}")["status"]
             return any(entry["type"] == "Failed" for entry in status.get("conditions", ()))
 
-        wait_for(lambda: condition() or job_has_failed(), failure, TRAIN_S)
+        wait_for(lambda: condition() or job_has_failed(), failure, timeout_s)
         assert condition(), self.kubectl("logs", f"job/{RUN}")
+
+
+class FirstController:
+    """The run of a Job's first controller, with the methods by which tests drive a ``LaunchedRun``."""
+
+    def __init__(self, run: AppliedRun) -> None:
+        run.wait(run.folders, "the run has not started")
+        self.run_dir = run.folders()[0]
+        self._run = run
+
+    def __iter__(self) -> Iterator[dict]:
+        return iter(self.events())
+
+    def events(self) -> list[dict]:
+        return self._run.events()
+
+    def wait_for_event(self, name: str, timeout_s: float, where: Callable[[dict], bool] = lambda _: True) -> dict:
+        self._run.wait(lambda: any(map(where, self._run.events(name))), f"there is no such {name}", timeout_s)
+        return next(filter(where, self._run.events(name)))
+
+    def command(self, name: str, *flags: str) -> subprocess.CompletedProcess[str]:
+        """Run a command in the controller's pod. It must succeed."""
+        words = (sys.executable, "-P", "-m", "elastic_train", name, str(self.run_dir), *flags)
+        return subprocess.CompletedProcess(words, 0, self._run.kubectl("exec", f"job/{RUN}", "--", *words), "")
+
+    def kill_rank(self, replica: int) -> None:
+        names = (pod["metadata"]["name"] for pod in self._run.pods("worker"))
+        (name,) = (name for name in names if name.startswith(f"replica-{replica}-"))
+        pid = process_of_rank(self.events(), replica, 0).pid
+        self._run.kubectl("exec", name, "--", "/busybox", "kill", "-KILL", str(pid))
 
 
 def listening(cluster: KubernetesTestbed, namespace: str, pod: dict) -> set[Port]:
@@ -141,6 +173,24 @@ def test_a_run_replaces_a_deleted_pod_and_its_job_ends_cleanly(cluster, namespac
     wait_for(lambda: run.events("run_finished"), "the run has not ended", TRAIN_S)
     assert run.events("run_finished")[0]["status"] == "interrupted"
     check_invariants(run.events())
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(3 * CHANGE_S)
+def test_a_run_goes_from_2_to_6_to_3_replicas_and_deletes_the_pods_of_those_that_go(cluster, namespace):
+    applied = AppliedRun(cluster, namespace, "--orchestrator.replicas", "2", "--debug.min_step_s", "1", *LOGS_SAMPLES)
+    run = FirstController(applied)
+    grow_and_shrink(run, kill=FirstController.kill_rank)
+
+    def replicas_with(kind: str) -> list[int]:
+        names = (item["metadata"]["name"] for item in cluster.get("-n", namespace, kind)["items"])
+        return sorted(int(name.split("-")[1]) for name in names if name.startswith("replica-"))
+
+    wait_for(lambda: replicas_with("pods") == replicas_with("secrets") == [0, 1, 2], "pods or Secrets are left", 60)
+    assert len(named(run, "allocation_granted")) == 6
+    applied.kubectl("delete", f"job/{RUN}", "--wait=false")
+    wait_for(lambda: named(run, "run_finished"), "the run has not ended", TRAIN_S)
+    check_whole_run(run)
 
 
 @pytest.mark.extended
