@@ -24,6 +24,8 @@ from scripts.benchmarks.goodput_methods import (
 )
 from scripts.benchmarks.goodput_methods import FLAGS as ARM_FLAGS
 from scripts.benchmarks.kill_schedule import Kill, schedule
+from scripts.benchmarks.loss_at_changes import loss_at_changes
+from scripts.benchmarks.resize import resize
 from scripts.benchmarks.step_time import step_time
 from scripts.benchmarks.time_to_loss import time_to_loss
 from scripts.faults.faulted_run import Target, make_target
@@ -141,6 +143,11 @@ def bench_goodput(
     Two more comparisons are of diloco.averaging = "gradients", each with its own --help:
     bench_goodput step          the time of a step without faults, against plain HSDP and torchft's
     bench_goodput time_to_loss  the time to a held-out loss under kills, against torchft's HSDP and checkpoints
+
+    \b
+    And two are of changes to a live run:
+    bench_goodput resize           the cost of growing, shrinking and moving, against stopping and leaving first
+    bench_goodput loss_at_changes  DiLoCo's held-out loss after a change of its replicas or its interval
 
     Exit code 0: measured; 1: an arm failed; 2: wrong use; 130: interrupted.
     """
@@ -275,4 +282,4 @@ def _show(figures: Mapping[str, Any]) -> None:
 
 
 if __name__ == "__main__":
-    main(pop_command(bench_goodput, step_time, time_to_loss))
+    main(pop_command(bench_goodput, step_time, time_to_loss, resize, loss_at_changes))
