@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Mapping
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import click
+import rich
 from rich.table import Table
 
 from elastic_train.config.live import REPLICAS, SYNC_EVERY
@@ -46,6 +46,8 @@ _DEFAULTS = {
     "validation.steps": 8,
 }
 _FIXED = {"diloco.averaging": "updates", "validation.freq": 1, "faults.at": "[]", "faults.every_s": 0}
+_EXCERPT = 150
+"""Characters from each module. The loss on a single document wanders as much as a jump."""
 
 Curve = Mapping[int, float]
 """The held-out loss by inner step."""
@@ -70,8 +72,8 @@ def loss_at_changes(
 
     Each arm has three runs: without a change, with the first, and with both. The runs choose their outer optimizer, as
     by default. The learning rate is constant after its warm-up, so that no decay hides a jump. Every sync is followed
-    by an evaluation, for which the evaluating replica may leave out a step. It reads the first 2,048 tokens of the
-    source of click.core, which is Python like the embedded corpus but no part of it.
+    by an evaluation, for which the evaluating replica may leave out a step. It reads 2,048 tokens from many modules of
+    the library rich, which is Python like the embedded corpus but no part of it.
 
     A change counts from the commit that takes it; new replicas join some syncs later. Runs differ a little before a
     change too, so each run's losses are given less its own loss at that step. Between two evaluations the loss is
@@ -91,8 +93,8 @@ def loss_at_changes(
     """
     folder = new_folder(run_dir, "bench_goodput-loss_at_changes")
     folder.mkdir(parents=True)
-    # An evaluation on validation.holdout opens 32 readers, and would cost its replica most of a short interval.
-    held_out = shutil.copy(click.core.__file__, folder / "held_out.txt")
+    held_out = folder / "held_out.txt"
+    held_out.write_text(_held_out_text(), encoding="utf-8")
     defaults = {**_DEFAULTS, "validation.dataset": held_out}
     words = [*as_flags(defaults), *flags, *as_flags({**_FIXED, "debug.seed": seed})]
     targets = {arm: make_target(config, [*words, f"--{PLANS[arm].key}", str(PLANS[arm].values[0])]) for arm in arms}
@@ -127,6 +129,12 @@ def around(curve: Curve, step: int) -> dict[str, Any]:
         "end": round(end - loss, 4),
         "curve": [(at - step, round(curve[at], 4)) for at in sorted(curve) if abs(at - step) <= WINDOW],
     }
+
+
+def _held_out_text() -> str:
+    """An evaluation on ``validation.holdout`` opens 32 readers, which would cost most of a short interval."""
+    sources = (path.read_text(encoding="utf-8") for path in sorted(Path(rich.__file__).parent.glob("[a-z]*.py")))
+    return "\n".join(source[len(source) // 2 :][:_EXCERPT] for source in sources)
 
 
 def _loss_at(curve: Curve, step: int) -> float:
