@@ -30,6 +30,7 @@ from scripts.testbed import slurm_programs
 from scripts.testbed.kubernetes_programs import ClusterFailed
 from scripts.testbed.launched_run import LaunchedRun, config_path
 from scripts.testbed.slurm import NODES, SlurmTestbed, TestbedFailed
+from tests.process.resizing import CHANGE_S, check_successor_came_first, grow_and_shrink, last_seq, stop_and_check
 from tests.support import own_model
 from tests.support.controller_jobs import kill_controller, last_commit
 from tests.support.event_logs import check_invariants, named
@@ -38,7 +39,7 @@ from tests.support.paths import ROOT
 from tests.support.repositories import copy_source
 from tests.support.skipping import skip_outside_ci
 from tests.support.waiting import wait_until
-from tests.support.whole_runs import LEISURELY, inject, wait_for_joint_commit
+from tests.support.whole_runs import LEISURELY, LOGS_SAMPLES, inject, wait_for_joint_commit
 
 GUIDE = "llama3-on-slurm.md"
 END_S = 300
@@ -289,13 +290,13 @@ def test_replicas_of_two_nodes_wait_for_them_leave_a_drained_one_and_lose_anothe
     ).strip()
     shape = ("--orchestrator.procs_per_replica", "2", "--orchestrator.hosts_per_replica", "2")
     soon = ("--recovery.host_timeout_s", "6", "--recovery.isolation_timeout_s", "13", "--scheduler.cool_down_s", "5")
-    run = start_run(*RUN, *shape, *soon)
+    run = start_run(*RUN, *shape, *soon, "--orchestrator.successor_timeout_s", "5")
     run.wait_for_event("note", END_S, lambda e: "waits for hosts: Resources (" in e["text"])
     slurm.slurm("scancel", block)
     wait_for_joint_commit(run)
     assert sorted(host for replica in (0, 1) for host in hosts_given(run, replica)[0]) == sorted(NODES)
 
-    # An operator empties one node of a replica. The replica leaves in order, and waits until the node is back.
+    # An operator empties one node of a replica. No successor gets nodes, so the replica leaves, and waits for that one.
     drained = hosts_given(run, 1)[0][1]
     slurm.slurm("scontrol", "update", f"NodeName={drained}", "State=DRAIN", "Reason=new fan")
     run.wait_for_event("note", END_S, lambda e: "new fan" in e["text"])
@@ -331,6 +332,47 @@ def test_replicas_of_two_nodes_wait_for_them_leave_a_drained_one_and_lose_anothe
     assert run.wait(END_S) == 130, run.tail()
     check_invariants(run)
     assert slurm.slurm("squeue", "--noheader", "--states=PENDING,RUNNING").strip() == ""
+
+
+def replicas_with_jobs(slurm: SlurmTestbed) -> list[int]:
+    """The replica of each job that waits or runs."""
+    names = slurm.slurm("squeue", "--noheader", "--states=PENDING,RUNNING", "--format=%j").split()
+    return sorted(int(name.split("-")[1]) for name in names)
+
+
+@pytest.mark.timeout(3 * CHANGE_S)
+@pytest.mark.extended
+def test_a_run_goes_from_2_to_6_to_3_replicas_and_ends_the_jobs_of_those_that_go(
+    slurm: SlurmTestbed, start_run: Callable[..., LaunchedRun]
+) -> None:
+    two_on_a_node = ("--scheduler.slurm.exclusive", "false", "--scheduler.slurm.cpus_per_task", "1")
+    run = start_run(*RUN, *LOGS_SAMPLES, *two_on_a_node, "--diloco.averaging", "gradients", "--debug.min_step_s", "1")
+    grow_and_shrink(run)
+    wait_until(lambda: replicas_with_jobs(slurm) == [0, 1, 2], within_s=SLURM_S)
+    assert len(named(run, "allocation_granted")) == 6
+    stop_and_check(run)
+    assert replicas_with_jobs(slurm) == []
+
+
+@pytest.mark.timeout(3 * CHANGE_S)
+@pytest.mark.extended
+def test_before_a_jobs_time_limit_its_successor_starts_while_it_still_trains(
+    slurm: SlurmTestbed, start_run: Callable[..., LaunchedRun]
+) -> None:
+    run = start_run(*RUN, *LOGS_SAMPLES, "--scheduler.slurm.time_limit", "4", "--recovery.preemption_grace_s", "5")
+    wait_for_joint_commit(run)
+    old_jobs = [job_of(slurm, replica) for replica in (0, 1)]
+    run.wait_for_event("successor_requested", CHANGE_S)
+    # The last quarter of so short a job is too little for a start on a busy machine.
+    for job in old_jobs:
+        slurm.slurm("scontrol", "update", f"JobId={job}", "TimeLimit=20")
+    for replica in (0, 1):
+        check_successor_came_first(run, replica, "time_limit")
+    wait_for_joint_commit(run, last_seq(run))
+    wait_until(lambda: replicas_with_jobs(slurm) == [0, 1], within_s=SLURM_S)
+    assert {job_of(slurm, replica) for replica in (0, 1)}.isdisjoint(old_jobs)
+    sampled = stop_and_check(run)
+    assert len(sampled.draws) == sampled.samples
 
 
 def wait_for_event(run_dir: Path, name: str) -> Record:

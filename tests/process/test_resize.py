@@ -97,6 +97,7 @@ def test_averaged_gradients_go_from_2_to_6_to_3_replicas_with_the_losses_of_2(la
     assert differences(sampled, fixed) == []
 
 
+@pytest.mark.extended
 def test_a_drained_replica_trains_until_its_successor_has_the_state(launch: Launch) -> None:
     run = launch(CONFIG, *FLAGS, "--scheduler.kind", "process", "--debug.min_step_s", "0.2")
     wait_for_joint_commit(run)
