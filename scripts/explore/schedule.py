@@ -247,7 +247,8 @@ def draw(seed: int) -> Schedule:
     # By the seed itself, which leaves the other draws of every seed as they are.
     settings = replace(_draw_settings(chance), has_frozen=seed % 5 == 1)
     faults = _FaultDrawer(chance, settings).draw()
-    if seed % 3 == 2:
+    # The few schedules with the default timeouts keep all their faults.
+    if seed % 3 == 2 and not settings.has_default_timeouts:
         # Longer, so that the run has time to carry the requests out.
         more = 4 * (1 if settings.gradient_steps == settings.steps else settings.sync_every // settings.fragments)
         is_all = settings.gradient_steps == settings.steps

@@ -13,6 +13,7 @@ from dataclasses import asdict
 from torchtitan.components.optimizer import LRSchedulersContainer, OptimizersContainer, ParamGroupConfig
 
 from elastic_train.config import DilocoConfig, RunConfig
+from elastic_train.data.owners import ShardOwners
 from elastic_train.data.position import PositionTable, ShardPosition
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.revision import LiveConfig
@@ -34,6 +35,7 @@ class Positions:
     def __init__(self) -> None:
         self.committed = PositionTable.start(SHARDS)
         self.restored: PositionTable | None = None
+        self.owners = ShardOwners.dealt([SHARDS], 1, [0])
 
     def commit(self, table: PositionTable) -> None:
         self.committed = table
