@@ -118,8 +118,7 @@ def resize(
     the request until an interval after the moved replica's first sync. Its unit is the tokens of one replica in one
     interval. The hosts are loopback addresses of the scheduler "ssh", whose remote shell is a script that waits. Both
     runs train at the same time, and the second is drained when the first has waited half of --host_s, so that their
-    new hosts do not start together. With averaged gradients the sleep follows the all-reduce, and is shortened by a
-    wait there. Such a wait counts as a pause, but loses tokens only as far as it is longer than the sleep.
+    new hosts do not start together.
 
     FLAGS are flags of `elastic-train run` for all runs. Nothing else should use the machine meanwhile.
 
@@ -177,7 +176,7 @@ def resize(
 def gaps_of(metrics: Sequence[Record], replicas: int, *, token_s: float, keeps_batch: bool) -> list[Gap]:
     """Return the gaps between the steps of the first ``replicas`` replicas.
 
-    A step is logged before its sleep, so a gap has the sleep of the step at its start.
+    DiLoCo logs a step before its sleep, and averaged gradients log it after. That decides whose sleep a gap has.
 
     Args:
         metrics: of a run, and of those that have resumed it.
@@ -196,7 +195,7 @@ def gaps_of(metrics: Sequence[Record], replicas: int, *, token_s: float, keeps_b
         Gap(
             replica,
             Span(record["t"], after["t"]),
-            after["t"] - record["t"] - token_s * (largest[record["step"]] if keeps_batch else tokens),
+            after["t"] - record["t"] - token_s * (largest[after["step"]] if keeps_batch else tokens),
             keeps_batch or after["outer_step"] != record["outer_step"],
         )
         for replica in range(replicas)

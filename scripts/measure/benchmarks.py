@@ -35,11 +35,14 @@ COMMANDS = {
     "continuing": "bench_continuing --replicas 2 --intervals 4 --held_out 8192 --rates 1.5e-3,3e-3,6e-3,1.2e-2",
     "start": "bench_start",
     "imports": "bench_start --no_clone",
-    "picture": "bench_picture --replicas 4 --steps 600 --every_s 10 --seed 1 --picture kills.png "
-    "-- --recovery.forgive_after_s 5",
+    "picture": "bench_picture --replicas 2 --scale 80 6 --scale 280 3 --steps 400 --every_s 12 --seed 1 "
+    "--picture kills.png -- --diloco.averaging gradients --training.local_batch_size 3 --debug.min_step_s 0.2 "
+    "--recovery.forgive_after_s 5",
     "recovery": "bench_recovery --kills 20 --first_step 100 --gap_steps 60 -- --recovery.forgive_after_s 5",
     "goodput": "bench_goodput --every_s 30 --minutes 3 --calm_minutes 1 --seed 1",
     "time_to_loss": "bench_goodput time_to_loss",
+    "resize": "bench_goodput resize",
+    "loss_at_changes": "bench_goodput loss_at_changes",
     "soak": "soak --minutes 10 --mtbf_s 10 --calm_minutes 1 --seed 3 --controller_share 0.02 --stall_share 0.02",
     "straggler": "bench_straggler",
     "overhead": "bench_overhead --rounds 18 --batch 2",

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
+from functools import reduce
+from operator import getitem
 from typing import Any
 
 from elastic_train.observe.vocabulary import PHASES
@@ -154,10 +156,11 @@ def _time_to_loss(figures: Figures) -> str:
 def _faults(figures: Figures) -> str:
     soak, straggler, picture = figures["soak"], figures["straggler"], figures["picture"]
     speed = {name: case["speed"] for name, case in straggler.items() if name.endswith("grace")}
+    sizes = " to ".join(map(str, (picture["replicas"], *(replicas for _, replicas in picture["sizes"]))))
     return _items(
-        f"**The README's picture** (`picture`). A DiLoCo run of {picture['replicas']} replicas suffers "
-        f"{picture['faults']} kills. Its training loss at the end is {picture['loss_ratio']:.3f} times that of the "
-        "same run without kills.",
+        f"**The README's picture** (`picture`). A run that averages gradients goes from {sizes} replicas, and suffers "
+        f"{picture['faults']} kills. At no step does its training loss differ by more than "
+        f"{picture['loss_difference']:.6f} from that of {picture['replicas']} replicas without kills.",
         f"**Faults of all kinds** (`soak`). In {soak['minutes']:g} minutes a run met {sum(soak['faults'].values())} "
         f"faults, such as crashes and hangs (kills of the controller: {soak['faults'].get('controller', 0)}; stalls of "
         f"the disk: {soak['faults'].get('stall', 0)}). It had to undo {soak['commits_lost']} syncs, and kept "
@@ -169,6 +172,45 @@ def _faults(figures: Figures) -> str:
         f"{speed['slow_with_grace']:.0%}. If the replica instead hangs once for {straggler['hang_s']:g} s in a run of "
         f"{straggler['syncs']} syncs, they keep {speed['hung_without_grace']:.0%} without that limit and "
         f"{speed['hung_with_grace']:.0%} with it.",
+    )
+
+
+def _resize(figures: Figures) -> str:
+    resize = figures["resize"]
+
+    def row(name: str, field: str, *path: str) -> tuple[str, ...]:
+        values = (reduce(getitem, path, resize[field][arm]) for arm in ("updates", "gradients"))
+        return (name, *(f"{value:.2f}" for value in values))
+
+    rows = [
+        row(f"{change}: {name}", field, way, key)
+        for key, change in (("grow", "2 replicas become 6"), ("shrink", "6 replicas become 3"))
+        for name, field, way in (
+            ("longest pause, in steps", "pause_steps", "live"),
+            ("all pauses together", "behind_steps", "live"),
+            ("the pause by stop and resume", "pause_steps", "stop_and_resume"),
+        )
+    ]
+    rows += [
+        row("a move, the successor first: lost intervals of one replica", "lost_intervals", "successor_first"),
+        row("a move, with `orchestrator.successor_timeout_s = 0`", "lost_intervals", "leave_first"),
+    ]
+    return table(("", "DiLoCo", "averaged gradients"), rows)
+
+
+def _loss_at_changes(figures: Figures) -> str:
+    measured = figures["loss_at_changes"]
+    return table(
+        ("change", "at step", "loss at that step", "highest after it", f"{measured['window']} steps after it"),
+        (
+            (
+                f"`{change['key']}` from {change['before']} to {change['after']}",
+                str(change["step"]),
+                f"{change['with']['loss']:.2f} ({change['without']['loss']:.2f})",
+                *(f"{change['with'][name]:+.2f} ({change['without'][name]:+.2f})" for name in ("highest", "end")),
+            )
+            for change in measured["changes"]
+        ),
     )
 
 
@@ -286,6 +328,8 @@ _BLOCKS: Mapping[str, Callable[[Figures], str]] = {
     "goodput": _goodput,
     "time_to_loss": _time_to_loss,
     "faults": _faults,
+    "resize": _resize,
+    "loss_at_changes": _loss_at_changes,
     "simulator": _simulator,
     "overhead": _overhead,
     "sync": _sync,

@@ -49,7 +49,7 @@ def test_only_the_replicas_that_stay_have_pauses():
 
 
 def test_with_averaged_gradients_a_step_lasts_as_long_as_its_largest_share():
-    times = [0, 1, 2, 3, 4, 5, 5.5, 6.25]
+    times = [0, 1, 2, 3, 4, 4.75, 5.25, 5.75]
     metrics = [*logged(0, times, [60] * 5 + [10] * 3), *logged(1, times, [60] * 5 + [30] * 3)]
     assert pause(metrics, Span(4.5, 7.0), keeps_batch=True) == pytest.approx(0.25)
 
