@@ -169,6 +169,8 @@ class Settings:
     def config(self) -> RunConfig:
         config = _base_config(self.has_default_timeouts, averages_gradients=self.gradient_steps > 0)
         training, readers = config.training, self.replicas * self.ranks
+        # Only their number matters: it limits the replicas of a resume.
+        hosts = tuple(f"host{number}" for number in range((self.replicas + self.room) * self.hosts))
         return replace(
             config,
             orchestrator=replace(
@@ -180,7 +182,7 @@ class Settings:
             ),
             model=replace(config.model, n_frozen_parameters=1 if self.has_frozen else None),
             lighthouse=replace(config.lighthouse, host=CONTROLLER_HOST),
-            scheduler=replace(config.scheduler, kind="ssh" if self.hosts else "local", cool_down_s=0.5),
+            scheduler=replace(config.scheduler, kind="ssh" if self.hosts else "local", cool_down_s=0.5, hosts=hosts),
             training=replace(
                 training,
                 steps=self.steps,

@@ -346,7 +346,8 @@ def test_a_run_goes_from_2_to_6_to_3_replicas_and_ends_the_jobs_of_those_that_go
     slurm: SlurmTestbed, start_run: Callable[..., LaunchedRun]
 ) -> None:
     two_on_a_node = ("--scheduler.slurm.exclusive", "false", "--scheduler.slurm.cpus_per_task", "1")
-    run = start_run(*RUN, *LOGS_SAMPLES, *two_on_a_node, "--diloco.averaging", "gradients", "--debug.min_step_s", "1")
+    batch_for_six = ("--diloco.averaging", "gradients", "--training.local_batch_size", "3")
+    run = start_run(*RUN, *LOGS_SAMPLES, *two_on_a_node, *batch_for_six, "--debug.min_step_s", "1")
     grow_and_shrink(run)
     wait_until(lambda: replicas_with_jobs(slurm) == [0, 1, 2], within_s=SLURM_S)
     assert len(named(run, "allocation_granted")) == 6

@@ -92,6 +92,7 @@ messages = []
 writer = writing.CheckpointWriter(
     folder / "ckpt", slot=0, incarnation=0, keep=0, device=torch.device("cpu"), replica_group=ReplicaGroup(60.0),
     on_saved=lambda checkpoint, duration_s: messages.append(checkpoint.path.name), on_note=messages.append,
+    on_failed=lambda info, text: messages.append(text),
 )
 
 def denied(*args, **kwargs):
