@@ -61,6 +61,8 @@ class FakeScheduler(Scheduler):
         self.knows_free_hosts = False
         """As a list of hosts does, and a batch system does not."""
         self.can_avoid = True
+        self.may_release = asyncio.Event()
+        self.may_release.set()
         self._has_changed = asyncio.Event()
 
     @property
@@ -93,6 +95,7 @@ class FakeScheduler(Scheduler):
 
     async def release(self, allocation: Allocation, *, failed: bool = False, within_s: float = 0.0) -> None:
         (host,) = allocation.host_names
+        await self.may_release.wait()
         assert self._used[host], f"{host} was given back twice"
         self._used[host] -= 1
         self.near_limit.discard(host)
@@ -154,14 +157,13 @@ class PlayedReplica(FakeActorGroup):
         await (self._emit("failure_detected", **failure.fields()) if failure else self._emit("replica_ready"))
         return failure
 
-    async def train(self, late: bool = False) -> TrainEnd | ReplicaFailure:
+    async def _on_train(self, late: bool) -> None:
         incarnation = self.incarnations[-1]
         if incarnation.joining or late:
             self.emit("heal_started", incarnation.number, replica=self.slot, donors=[])
             self.emit("heal_finished", incarnation.number, replica=self.slot, outer_step=0)
             self.emit("joined", incarnation.number, replica=self.slot)
             await self._scene.slots[self.slot].merge_events()
-        return await super().train(late)
 
 
 class LiveScene(Scene):
@@ -175,6 +177,7 @@ class LiveScene(Scene):
         super().__init__(folder, config=config, clock=self.clock, registry="played", **(usual | given))
         vars(self.run)["registry_client"] = self.registry
         self.progress: Any = SimpleNamespace(inner_step=0, committed_step=0, tokens_in_model=0)
+        self.progress.learning = SimpleNamespace(sources=[])
         self.new_slots: list[int] = []
         self.all = SlotSet(self.run, lambda slot: self.new_slots.append(slot.slot))
         self.slots = self.all.all

@@ -180,6 +180,7 @@ class FakeActorGroup:
     last_heartbeat_at: float | None = None
     lost_heartbeat_at: float | None = None
     lost_host = "here"
+    confirms_end = True
 
     def __init__(self) -> None:
         self.calls: list[str] = []
@@ -214,9 +215,12 @@ class FakeActorGroup:
 
     async def train(self, late: bool = False) -> TrainEnd | ReplicaFailure:
         self.calls.append("train")
+        await self._on_train(late)
         if isinstance(ending := await self._endings.get(), ReplicaActorLost):
             raise ending
         return ending
+
+    async def _on_train(self, late: bool) -> None: ...
 
     async def save(self, full: bool) -> SaveResult:
         self.calls.append("save")
@@ -249,8 +253,9 @@ class FakeActorGroup:
             raise end
         return end
 
-    async def close(self, grace_s: float) -> None:
+    async def close(self, grace_s: float) -> bool:
         self.calls.append("close")
+        return self.confirms_end
 
     def orphan_surviving_ranks(self) -> bool:
         self.calls.append("orphan_surviving_ranks")
