@@ -226,11 +226,12 @@ class ReplicaActorGroup:
         """End the ranks of the surviving actors after one actor was lost."""
         await self._close(self._survivors, 0.0)
 
-    async def close(self, grace_s: float) -> None:
-        """End the replica's ranks, but not its actors."""
+    async def close(self, grace_s: float) -> bool:
+        """End the replica's ranks, but not its actors. Return whether all hosts have confirmed that."""
         await self._close(self._handles, grace_s)
-        if len(self._closed) == len(self._handles):
+        if have_ended := len(self._closed) == len(self._handles):
             await self._report_end_once(self._incarnation_number)
+        return have_ended
 
     async def stop(self) -> None:
         """End the actors' processes."""

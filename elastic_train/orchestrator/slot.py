@@ -235,7 +235,6 @@ class ReplicaSlot:
         self.host_request, self._failures, self._failed_in = host_request, [], -1
         self.is_removed = self.has_trained = self.has_left = False
         self._gives_up_start.clear()
-        self._run.run_attempt.barrier.add(self.slot)
 
     def remove(self) -> None:
         """Let the slot end. A replica that trains learns of that from a commit, and leaves by itself."""
@@ -262,14 +261,13 @@ class ReplicaSlot:
         assert self.host_request is not None
         allocation = self.host_request.allocation
         assert allocation is not None
-        number, hosts, self.host_request = self._incarnation_number, SlotHosts(self.slot, self._run), None
+        number, hosts, self.host_request = self._incarnation_number, self._hosts.for_successor(allocation), None
         self._run.log.emit("successor_started", replica=self.slot, incarnation=number, hosts=allocation.host_names)
-        hosts.use(allocation)
         hosts.segments.subscribe(self._on_event)
         incarnation = replace(
             self._describe(number + 1, hosts), added_in=self._run.changes.add(self.slot), is_successor=True
         )
-        self.successor = Successor(hosts, incarnation, self._run, self._emit)
+        self.successor = Successor(hosts, incarnation, self._run.run_attempt, self._emit)
 
     def _is_draining(self) -> bool:
         """Read the flag afresh. It may change at any ``await``."""
@@ -504,11 +502,10 @@ class ReplicaSlot:
         await self._hosts.wait_for_spared_orphans()
         async with self._run.local_starts if self._run.scheduler.is_local else contextlib.nullcontext():
             actor_group = self._hosts.ensure_actor_group(self._incarnation_number, self._emit)
-            if not self._hosts.has_data and (data := self._run.data) is not None:
+            if self._hosts.lacks_data:
                 run_attempt.barrier.mark_blocked(self.slot)
-                if (failure := await actor_group.prepare_data(incarnation, data)) is not None:
+                if (failure := await self._hosts.prepare_data(incarnation)) is not None:
                     return failure
-                self._hosts.has_data = True
             if self.is_removed:
                 return None
             # Others may have been released meanwhile. A new slot gets data only now: its hosts may have taken hours.
@@ -516,6 +513,7 @@ class ReplicaSlot:
                 incarnation, joining=run_attempt.barrier.is_open, added_in=self._run.changes.add(self.slot)
             )
             self._hosts.segments.incarnation = incarnation
+            run_attempt.barrier.add(self.slot)
             run_attempt.barrier.mark_unblocked(self.slot)
             self._run.standby_gate.on_start_began(self.slot)
             return await actor_group.start(incarnation)
@@ -733,8 +731,9 @@ class ReplicaSlot:
 
     async def _release_hosts(self, cause: str, *, failed: bool = False) -> None:
         self._hosts.log_loss(self._incarnation_number, cause)
-        grace_s = self._run.config.recovery.stop_timeout_s
-        await self._hosts.release(self._incarnation_number, grace_s, failed=failed, wait_until_dead=True)
+        number, grace_s = self._incarnation_number, self._run.config.recovery.stop_timeout_s
+        has_successor = self.successor is not None
+        await self._hosts.release(number, grace_s, failed=failed, wait_until_dead=True, has_successor=has_successor)
 
     async def _retire(self, cause: str) -> SlotEnd:
         self._run.log.emit("replica_retired", replica=self.slot, incarnation=self._incarnation_number, cause=cause)

@@ -19,7 +19,7 @@ from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.scheduler import Allocation, Host
 from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.health.process_watch import ProcessId, end_all, is_alive
-from elastic_train.replica.incarnation import SegmentOffsets
+from elastic_train.replica.incarnation import Incarnation, SegmentOffsets
 
 logger = logging.getLogger(__name__)
 
@@ -38,8 +38,8 @@ class SlotHosts:
         self._run = run
         self.allocation: Allocation | None = None
         self.actor_group: ReplicaActorGroup | None = None
-        self.has_data = False
-        """Whether the run's data is prepared on the hosts of the present allocation."""
+        self.lacks_data = False
+        """Whether the run has data that is not prepared on the hosts of the present allocation."""
         self.segments = SegmentMerger(slot, run, lambda: self.actor_group)
         self._stopping_survivors: asyncio.Future[None] | None = None
         """Shuts down the previous actor group after one of its actors was lost."""
@@ -53,21 +53,29 @@ class SlotHosts:
         self._silent_since: float | None = None
         """Time of the last heartbeat from the allocation's remote hosts."""
         self._background: set[asyncio.Future[None]] = set()
+        self._giving_back: set[asyncio.Future[None]] = set()
+        """The releases of the hosts that the slot has moved from."""
+
+    def for_successor(self, allocation: Allocation) -> SlotHosts:
+        """Return the hosts that the slot will move to. Their last ``release`` also waits for that of these."""
+        hosts = SlotHosts(self.slot, self._run)
+        hosts._giving_back = self._giving_back
+        hosts._use(allocation)
+        return hosts
 
     async def allocate(self, allocating: Awaitable[Allocation] | None = None) -> None:
         """Wait until the scheduler grants hosts: those that were asked for before, if ``allocating`` is given."""
         self._run.log.emit("allocation_requested", replica=self.slot)
         self._run.run_attempt.barrier.mark_blocked(self.slot)
         if self.allocation is None:
-            self.use(await (allocating or self._run.scheduler.allocate(f"replica_{self.slot}")))
+            self._use(await (allocating or self._run.scheduler.allocate(f"replica_{self.slot}")))
         assert self.allocation is not None
         self._run.log.emit("allocation_granted", replica=self.slot, hosts=self.allocation.host_names)
 
-    def use(self, allocation: Allocation) -> None:
-        """Take granted hosts, without an event."""
+    def _use(self, allocation: Allocation) -> None:
         self.allocation = allocation
         # The controller has prepared it on its own host.
-        self.has_data = allocation.is_here
+        self.lacks_data = self._run.data is not None and not allocation.is_here
         self._silent_since = None
         if not self.allocation.is_here:
             # A new remote allocation has empty segments. A local one continues the same segment.
@@ -104,6 +112,14 @@ class SlotHosts:
                 before_build=partial(self._run.compile_store.supply, self.slot, handles),
             )
         return self.actor_group
+
+    async def prepare_data(self, incarnation: Incarnation) -> ReplicaFailure | None:
+        """Have the ReplicaActors prepare the run's data, as ``ReplicaActorGroup.prepare_data`` does."""
+        assert self.actor_group is not None
+        assert self._run.data is not None
+        failure = await self.actor_group.prepare_data(incarnation, self._run.data)
+        self.lacks_data = failure is not None
+        return failure
 
     def host_of(self, rank: int) -> Host:
         """Return the host on which ``rank`` runs."""
@@ -171,28 +187,46 @@ class SlotHosts:
                 cause=cause,
             )
 
-    async def release(self, number: int, grace_s: float, *, failed: bool, wait_until_dead: bool) -> None:
-        """Carry out ``ReplicaSlot.shut_down``. ``number`` is the current incarnation."""
+    async def release(
+        self, number: int, grace_s: float, *, failed: bool, wait_until_dead: bool, has_successor: bool = False
+    ) -> None:
+        """Carry out ``ReplicaSlot.shut_down``. ``number`` is the current incarnation.
+
+        Args:
+            has_successor: it returns once the ranks are known to be dead, as the rest may take seconds.
+        """
         if self._sparing is not None and not wait_until_dead:
             self._sparing.cancel()
         if self._stopping_survivors is not None:
             await asyncio.wait({self._stopping_survivors})
         if self.actor_group is not None:
-            await self.actor_group.close(grace_s)
+            have_ended = await self.actor_group.close(grace_s)
             await self.segments.merge()
             actor_group, self.actor_group = self.actor_group, None
+            if has_successor and have_ended and (allocation := self.allocation) is not None:
+                self.allocation = None
+                self._giving_back.add(asyncio.ensure_future(self._give_back(actor_group, allocation, failed=failed)))
+                return
             self._silent_since = actor_group.last_heartbeat_at
             await actor_group.stop()
         if self._run.scheduler.is_local:
             # The ranks of a dead ReplicaActor are orphans.
             await self._end_ranks(number)
-        if (allocation := self.allocation) is None:
-            return
-        within_s = self._isolated_in_s() if wait_until_dead else 0.0
-        await self._run.scheduler.release(allocation, failed=failed, within_s=within_s)
-        self.allocation = None
-        if wait_until_dead and not allocation.is_here:
-            await self._report_end(number)
+        if (allocation := self.allocation) is not None:
+            within_s = self._isolated_in_s() if wait_until_dead else 0.0
+            await self._run.scheduler.release(allocation, failed=failed, within_s=within_s)
+            self.allocation = None
+            if wait_until_dead and not allocation.is_here:
+                await self._report_end(number)
+        if self._giving_back:
+            self._giving_back -= (await asyncio.wait(self._giving_back))[0]
+
+    async def _give_back(self, actor_group: ReplicaActorGroup, allocation: Allocation, *, failed: bool) -> None:
+        try:
+            await actor_group.stop()
+            await self._run.scheduler.release(allocation, failed=failed)
+        except Exception:
+            logger.exception("replica %d: the hosts that it has left could not be given back", self.slot)
 
     @property
     def isolated_at(self) -> float:

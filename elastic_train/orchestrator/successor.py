@@ -12,6 +12,7 @@ from typing import Any
 
 from elastic_train.futures import cancel_all
 from elastic_train.orchestrator.actor_group import EmitEvent
+from elastic_train.orchestrator.run_attempt import RunAttempt
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.scheduler import Allocation
 from elastic_train.orchestrator.slot_hosts import SlotHosts
@@ -46,11 +47,10 @@ class HostRequest:
 class Successor:
     """Starts an incarnation on hosts of its own, up to where it would be ready or has failed."""
 
-    def __init__(self, hosts: SlotHosts, incarnation: Incarnation, run: RunContext, emit: EmitEvent) -> None:
+    def __init__(self, hosts: SlotHosts, incarnation: Incarnation, run_attempt: RunAttempt, emit: EmitEvent) -> None:
         self.hosts = hosts
         self.incarnation = incarnation
-        self.run_attempt = run.run_attempt
-        self._run = run
+        self.run_attempt = run_attempt
         self._slot_emit = emit
         self._is_waiting = False
         self._has_taken_over = asyncio.Event()
@@ -73,10 +73,8 @@ class Successor:
 
     async def _start(self) -> ReplicaFailure | None:
         actor_group = self.hosts.ensure_actor_group(self.incarnation.number, self._emit)
-        if not self.hosts.has_data and (data := self._run.data) is not None:
-            if (failure := await actor_group.prepare_data(self.incarnation, data)) is not None:
-                return failure
-            self.hosts.has_data = True
+        if self.hosts.lacks_data and (failure := await self.hosts.prepare_data(self.incarnation)) is not None:
+            return failure
         return await actor_group.start(self.incarnation)
 
     async def _emit(

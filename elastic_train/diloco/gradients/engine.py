@@ -536,7 +536,8 @@ class GradientEngine(OuterSync):
         while overlaps and heal.is_fetching and not self._replica_group.all(self._runner.mean.wait(0.0)):
             self._hooks.on_wait()
             heal.poll(_POLL_S)
-        wants_quorum = heal.is_complete or self._wants_quorum(quorum)
+        # A needless quorum costs less than another step that the peers train without this replica.
+        wants_quorum = heal.is_complete or heal.may_end_in_this_step or self._wants_quorum(quorum)
         outcome = self._runner.finish(quorum, compares_states=False, wants_quorum=wants_quorum)
         if outcome.step is None:
             self._end_quorum(is_intact=False)
@@ -545,6 +546,8 @@ class GradientEngine(OuterSync):
         self._runner.install(outcome.step)
         heal.apply(outcome.step)
         self._count_commit(quorum, outcome.step)
+        if outcome.step.ends_quorum:
+            heal.poll(0.0)
 
     def _fetch_from_stopped(self, heal: PiecewiseHeal, peer: StoppedPeer) -> None:
         heal.follow(peer.commit, [peer.member])

@@ -64,6 +64,7 @@ class _PieceFetch:
         self.backlog: list[_MissedStep] = []
         self.has_begun = runtime.Event()
         """Set once a donor has copied the piece, or the fetch has ended."""
+        self.began = runtime.monotonic()
         self.is_cancelled = False
         self.future = in_daemon_thread(self._fetch, offer, peers, on_progress)
 
@@ -134,6 +135,14 @@ class PiecewiseHeal:
     @property
     def is_fetching(self) -> bool:
         return self._fetch is not None
+
+    @property
+    def may_end_in_this_step(self) -> bool:
+        """Whether the last piece was asked for just now, and so has had no time to arrive before the step's sum."""
+        fetch = self._fetch
+        if fetch is None or fetch.piece.stop < PARTS or fetch.backlog:
+            return False
+        return runtime.monotonic() < fetch.began + BEGIN_S
 
     @property
     def has_failed(self) -> bool:

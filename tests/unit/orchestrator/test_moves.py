@@ -1,5 +1,6 @@
 """A replica moves to other hosts, its successor first. Each scene also checks that all hosts are given back."""
 
+import asyncio
 from pathlib import Path
 
 import pytest
@@ -53,12 +54,37 @@ def test_a_drained_replica_trains_until_its_successor_is_ready(tmp_path: Path) -
             scene.end_training(0)
             await scene.until_on(0, "c")
 
-            assert (scene.on("c").calls, scene.scheduler.free) == (["start", "train"], ["a"])
+            await until(lambda: scene.scheduler.free == ["a"])
+            assert scene.on("c").calls == ["start", "train"]
             (successor,) = scene.on("c").incarnations
             assert (successor.number, successor.is_successor, successor.joining) == (1, True, True)
             names = ("successor_requested", "successor_started", "drain_started", "failure_detected", "replica_ready")
             assert scene.story(0, *names)[1:] == list(zip(names, (0, 0, 0, 0, 1), strict=True))
-            assert (scene.registry.ended, scene.registry.changes, await draining(scene)) == ({0: 0}, [], [])
+            assert (scene.on("a").calls[-1], scene.registry.changes, await draining(scene)) == ("close", [], [])
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("is_confirmed", [True, False])
+def test_a_successor_waits_for_the_old_hosts_release_only_if_ranks_may_live_there(tmp_path, is_confirmed) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path) as scene:
+            await scene.drain(0)
+            await until_asked_to_leave(scene, "a")
+            scene.on("a").confirms_end = is_confirmed
+            scene.scheduler.may_release.clear()
+            scene.end_training(0)
+            await until(lambda: "close" in scene.on("a").calls)
+            await (scene.until_on(0, "c") if is_confirmed else scene.settle())
+            assert ("train" in scene.on("c").calls, scene.scheduler.used) == (is_confirmed, {"a", "b", "c"})
+            if is_confirmed:
+                # The end of the run waits for it.
+                await scene.all.close()
+                ending = asyncio.ensure_future(scene.slots[0].shut_down(0.0))
+                scene.scheduler.may_release.set()
+                await ending
+                assert scene.scheduler.used == {"b"}
+            scene.scheduler.may_release.set()
 
     play(scenario)
 
@@ -153,6 +179,16 @@ def test_a_drain_of_an_unused_host_or_of_this_machine_is_refused(tmp_path: Path,
         scene.slots[0].allocation = Allocation(name="replica_0", hosts=(Host(name="here", mesh=None, address=""),))
         reply = await Moves(scene.run, scene.slots).answer({"host": host})
         assert (reply["ok"], text in reply["text"], scene.slots[0].drain_requests) == (False, True, [])
+
+    play(scenario)
+
+
+def test_a_drain_of_a_successors_host_says_when_to_ask_again(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path) as scene:
+            await hold_successor(scene)
+            text = "replica 0 is on its way to c: ask again once it trains there"
+            assert await scene.drain(host="c") == {"ok": False, "text": text}
 
     play(scenario)
 
@@ -325,11 +361,16 @@ def test_the_end_of_the_run_gives_the_hosts_of_a_successor_back(tmp_path: Path, 
     play(scenario)
 
 
-def test_two_replicas_that_move_leave_one_after_the_other(tmp_path: Path) -> None:
+@pytest.mark.parametrize("reason", ["drain", "their hosts are emptied"])
+def test_two_replicas_that_move_leave_one_after_the_other(tmp_path: Path, reason: str) -> None:
     async def scenario() -> None:
         async with LiveScene(tmp_path) as scene:
             scene.may_start.clear()
-            scene.scheduler.leaving.update("ab")
+            if reason == "drain":
+                await scene.drain(0)
+                await scene.drain(1)
+            else:
+                scene.scheduler.leaving.update("ab")
             await until(lambda: len(scene.replicas) == 4)
             scene.may_start.set()
             scene.clock.advance(2 * TIMEOUT_S)

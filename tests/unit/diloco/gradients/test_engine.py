@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 
 import pytest
 import torch
@@ -10,9 +11,11 @@ from torch import nn
 
 from elastic_train.diloco.engine import Diverged
 from elastic_train.diloco.frozen import FrozenParameters
+from elastic_train.diloco.gradients import piecewise_heal
+from elastic_train.diloco.gradients.piecewise_heal import PiecewiseHeal
 from elastic_train.lighthouse.members import CommitId, RunChange
-from tests.support.elastic_world import World
-from tests.support.gradient_world import MAX_NORM, SHAPE, GradientReplica, gradient_world, make_model, sample
+from tests.support.elastic_world import TIMEOUT_S, World
+from tests.support.gradient_world import GRADIENTS, MAX_NORM, SHAPE, GradientReplica, gradient_world, make_model, sample
 from tests.support.waiting import wait_until
 
 ALL = range(SHAPE.replicas)
@@ -115,6 +118,22 @@ def test_a_joiner_fetches_the_whole_state_again_if_the_registry_refuses_it(monke
         assert len(asked) == 2
         assert [call[3] for call in joiner.sync_events.of("on_heal_finished")] == [asked[1].outer_step]
         assert not joiner.sync_events.of("on_fenced")
+        check_against_one_process(joiner, [ALL] * steps)
+
+
+def test_a_joiner_follows_no_further_step_if_its_last_piece_arrives_after_the_sum(monkeypatch) -> None:
+    poll, steps = PiecewiseHeal.poll, 12
+    monkeypatch.setattr(piecewise_heal, "BEGIN_S", TIMEOUT_S)
+    monkeypatch.setattr(PiecewiseHeal, "poll", lambda heal, _: heal._fetch.backlog and poll(heal, TIMEOUT_S))
+    with gradient_world(steps, replace(GRADIENTS, overlap_backward=False)) as run:
+        run.each(lambda replica: replica.until_step(2))
+        run.kill(1)
+        run.each(lambda replica: replica.until_step(3), run.replicas[::2])
+
+        rejoin(run, joiner := run.restart(1), steps)
+
+        ((*_, first_step),) = joiner.sync_events.of("on_heal_started")
+        assert joiner.trained[0][0] == first_step + 2
         check_against_one_process(joiner, [ALL] * steps)
 
 
