@@ -218,12 +218,13 @@ def _faults(config: RunConfig) -> Iterator[Problem]:
         except ConfigError as error:
             yield Problem(("faults.at",), f"faults.at: {error}")
             continue
-        for number, key in (
-            (fault.replica, "orchestrator.replicas"),
-            (fault.rank, "orchestrator.procs_per_replica"),
+        # A config that names the limit of `scale` may mean a replica that is added later.
+        replicas_key = "orchestrator.max_replicas" if config.orchestrator.max_replicas else "orchestrator.replicas"
+        for target, number, key in (
+            ("replica", fault.replica, replicas_key),
+            ("rank", fault.rank, "orchestrator.procs_per_replica"),
         ):
             if number >= value_of(config, key):
-                target = "replica" if key == "orchestrator.replicas" else "rank"
                 yield Problem(
                     ("faults.at", key),
                     f'faults.at: "{text}" targets {target} {number}, but {setting(key)}; they count from 0',

@@ -16,6 +16,8 @@ from elastic_train.config.layers import Layer
 from elastic_train.config.schema import RunConfig
 
 STEPS, EPOCHS = "training.steps", "training.epochs"
+MOST_STEPS = 2**53
+"""Up to here a float, and so the log, counts exactly."""
 
 
 class Length(NamedTuple):

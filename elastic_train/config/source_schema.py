@@ -45,6 +45,10 @@ class SourceConfig:
         """Each weight after the step from which it holds, ascending from step 0."""
         return ((0, self.weight), *self.weight_from_step)
 
+    def weight_at(self, step: int) -> float:
+        """Return the weight in force after so many inner steps."""
+        return [weight for first, weight in self.weights if first <= step][-1]
+
     def table(self) -> dict[str, Any]:
         """Return it as a config writes it: the weight, and the other keys that differ from their defaults."""
         values = {field.name: getattr(self, field.name) for field in fields(self)}

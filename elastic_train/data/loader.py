@@ -40,7 +40,7 @@ from elastic_train.data.run_data import RunData, find_data
 from elastic_train.data.sample_log import SampleLog
 from elastic_train.data.shards.opening import Samples, ShardSamples, open_source
 from elastic_train.data.shards.packing import Sample, empty_sample
-from elastic_train.data.sources import STDLIB, Source
+from elastic_train.data.sources import STDLIB, Source, reweighted
 
 Batch = tuple[dict[str, torch.Tensor], torch.Tensor]
 
@@ -242,8 +242,7 @@ class ElasticDataLoader(BaseDataLoader):
 
     def set_weights(self, sources: Mapping[str, SourceConfig]) -> None:
         """Take the weights of a mixture's sources, which are given by section. They hold from the next ``set_step``."""
-        if len(self.sources) > 1:
-            self.sources = tuple(replace(one, weights=sources[one.selection.section].weights) for one in self.sources)
+        self.sources = reweighted(self.sources, sources)
 
     def commit(self, table: PositionTable) -> None:
         """Take over the positions of a committed sync. Moves no shard: ``restore`` does.

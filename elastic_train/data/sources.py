@@ -9,7 +9,7 @@ import difflib
 import json
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import lru_cache
@@ -22,6 +22,7 @@ import xxhash
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.mixture import training_sources
 from elastic_train.config.path_keys import parse_data_url
+from elastic_train.config.source_schema import SourceConfig
 from elastic_train.data.files.conversations import CHAT_COLUMN
 from elastic_train.data.files.folder_layout import choose_files, refuse_lone_index, tokens_behind_cache
 from elastic_train.data.files.folder_listing import DataFile, is_token_file, list_folder, single_file, with_samples
@@ -187,6 +188,13 @@ class Source:
     def without_files(self) -> Source:
         """Return the dataset without the list of its files."""
         return replace(self, files=())
+
+
+def reweighted(sources: Sequence[Source], configs: Mapping[str, SourceConfig]) -> tuple[Source, ...]:
+    """Return the sources of a mixture with the weights of ``configs``, which are given by section."""
+    if len(sources) < 2:
+        return tuple(sources)
+    return tuple(replace(source, weights=configs[source.selection.section].weights) for source in sources)
 
 
 def find_training_sources(config: RunConfig, *, resumes: bool = False) -> list[Source]:

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from elastic_train.config import ConfigError, RunConfig
+from elastic_train.config.fault_spec import FaultSpec
 from elastic_train.config.length import EPOCHS, STEPS
 from elastic_train.config.live import (
     LATER_INTERVALS,
@@ -57,6 +58,10 @@ def inherit(config: RunConfig, info: CheckpointInfo, flags: Collection[str]) -> 
         del settings[REPLICAS]
         batch = config.orchestrator.replicas
         notes.append(f"as in the resumed run, the batch of {batch} replicas is trained by {replicas}")
+    if REPLICAS in settings and not config.orchestrator.max_replicas:
+        # A fault may name a replica that was removed.
+        possible = tuple(text for text in config.faults.at if FaultSpec.parse(text).replica < replicas)
+        config = replace(config, faults=replace(config.faults, at=possible))
     try:
         changed = check_settings(config, settings)
     except ConfigError as error:

@@ -61,7 +61,7 @@ class Moves:
         else:
             return {"ok": False, "text": f"there are {len(self._slots)} replicas, counted from 0"}
         if not slots:
-            return {"ok": False, "text": f"no replica runs on {host}: `elastic-train hosts` lists the hosts"}
+            return {"ok": False, "text": self._explain_no_replica(host)}
         if host is not None and self._run.scheduler.is_local:
             return {"ok": False, "text": "all replicas run on this machine, and there is no other: use --replica"}
         for slot in slots:
@@ -80,6 +80,12 @@ class Moves:
                 except Exception:
                     logger.exception("replica %d: its move failed, and is tried again", slot.slot)
             await asyncio.sleep(_POLL_S)
+
+    def _explain_no_replica(self, host: object) -> str:
+        for slot in self._slots:
+            if any(host in allocation.host_names for allocation in slot.allocations):
+                return f"replica {slot.slot} is on its way to {host}: ask again once it trains there"
+        return f"no replica runs on {host}: `elastic-train hosts` lists the hosts"
 
     async def _poll(self, slot: ReplicaSlot) -> None:
         if (allocation := slot.allocation) is None or not self._trains(slot):
@@ -136,7 +142,7 @@ class Moves:
         if (has_hosts := granted is not None) and self._has_peer(slot):
             slot.start_successor()
             return
-        is_late = now >= move.leaves_at
+        is_late = slot.successor is None and now >= move.leaves_at
         is_due = slot.successor.is_prepared if slot.successor is not None else has_hosts or is_late
         if is_due and (self._may_leave(slot) or (move.reason is _Reason.DRAIN and is_late)):
             if self._run.scheduler.is_local:

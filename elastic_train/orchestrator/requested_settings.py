@@ -9,7 +9,7 @@ from typing import Any
 from elastic_train.config import ConfigError, RunConfig
 from elastic_train.config.errors import nearest
 from elastic_train.config.keys import keys, source_keys, value_text
-from elastic_train.config.length import EPOCHS, STEPS
+from elastic_train.config.length import EPOCHS, MOST_STEPS, STEPS
 from elastic_train.config.live import (
     GRACE,
     LATER_INTERVALS,
@@ -26,7 +26,6 @@ from elastic_train.config.mixture import SOURCES, source_names
 
 OFF = "off"
 """The value that takes ``diloco.grace_s`` or the planned intervals away, since TOML has none for that."""
-_MOST_STEPS = 2**53
 
 
 def requested_settings(
@@ -85,7 +84,7 @@ def _with_weights(config: RunConfig, weights: Mapping[str, str], step: int) -> l
     tables = [
         replace(
             source,
-            weight=[weight for first, weight in source.weights if first <= step][-1],
+            weight=source.weight_at(step),
             weight_from_step=tuple(entry for entry in source.weight_from_step if entry[0] > step),
         ).table()
         for source in sources
@@ -110,7 +109,7 @@ def _problems(config: RunConfig, changed: RunConfig, named: Mapping[str, Any], s
     if config.training.steps <= (last := config.diloco.gradient_steps or 0) < changed.training.steps:
         yield f"the run would change to DiLoCo after step {last}, and has not prepared for that: stop it and resume"
     for key, value in named.items():
-        if isinstance(value, int) and value > _MOST_STEPS:
+        if isinstance(value, int) and value > MOST_STEPS:
             yield f"{key} wants at most 2^53, got {value_text(value):.80}"
     if SOURCES in named and (
         not named[SOURCES] or datasets_in(named[SOURCES]) != datasets_in(setting_of(config, SOURCES))

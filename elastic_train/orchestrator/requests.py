@@ -7,7 +7,7 @@ import logging
 import math
 import os
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from elastic_train.config import ConfigError, EnvironmentProblem
@@ -15,7 +15,9 @@ from elastic_train.config.derived import learning_rate, tokens_of_step
 from elastic_train.config.engines import engines_text
 from elastic_train.config.length import EPOCHS, STEPS
 from elastic_train.config.live import LATER_INTERVALS, SYNC_EVERY, settings_text, with_settings
+from elastic_train.config.mixture import source_names, training_sources
 from elastic_train.data.owners import uneven_notes
+from elastic_train.data.sources import reweighted
 from elastic_train.diloco.gradients.shares import BatchShape
 from elastic_train.events import Record
 from elastic_train.futures import from_storage
@@ -163,12 +165,10 @@ class Requests:
                 f"needs one: that is enough for {shards // ranks} replicas"
             )
         if config.scheduler.is_on_this_machine:
-            accelerators = len(visible_devices.find(os.environ).ids)
-            if 0 < accelerators < replicas * orchestrator.procs_per_replica:
-                raise EnvironmentProblem(
-                    f"this machine has {accelerators} GPUs: that is enough for "
-                    f"{accelerators // orchestrator.procs_per_replica} replicas"
-                )
+            accelerators = visible_devices.find(os.environ)
+            if not accelerators.suffice_for(replicas * orchestrator.procs_per_replica):
+                most = (count := len(accelerators.ids)) // orchestrator.procs_per_replica
+                raise EnvironmentProblem(f"this machine has {count} GPUs: that is enough for {most} replicas")
 
     def _shards(self) -> int | None:
         """Return the fewest shards of a source; None if more replicas need no more of them."""
@@ -237,9 +237,16 @@ class Requests:
     async def _count_steps(self, epochs: float, settings: dict[str, Any]) -> int:
         """Return the step by which the run has made so many epochs with its present replicas."""
         run, run_state = self._run, self._run_state
-        sizes = await from_storage(source_sizes, with_settings(run.config, settings), run.data)
-        is_constant = run.config.diloco.keeps_batch_after(run_state.committed_step)
-        done = Reached(run_state.committed_step, run_state.tokens_in_model)
+        wanted = with_settings(run.changes.wanted, settings)
+        sources = training_sources(wanted)
+        data = run.data and replace(run.data, training=reweighted(run.data.training, sources))
+        sizes = await from_storage(source_sizes, wanted, data)
+        # A source that has lost its weight is no part of an epoch.
+        named = zip(source_names(wanted), sources.values(), strict=True)
+        unread = {name for name, source in named if not any(weight for _, weight in source.weights)}
+        other_tokens = sum(use.tokens or 0 for use in run_state.learning.sources if use.name in unread)
+        done = Reached(run_state.committed_step, run_state.tokens_in_model - other_tokens)
+        is_constant = run.config.diloco.keeps_batch_after(done.step)
         steps = length_of(run.config if is_constant else run.changes.wanted, epochs, sizes, done).steps
         assert steps is not None
         return steps
@@ -253,7 +260,7 @@ class Requests:
 
 @dataclass
 class _RequestedSave:
-    """Asks for a checkpoint again if its writer dies or is busy, or if the run loses that commit."""
+    """Asks for a checkpoint again if its writer dies, is busy or misses the commit, or if the run loses that."""
 
     run: RunContext
     change: int
@@ -261,21 +268,29 @@ class _RequestedSave:
     """Of the commit that has first taken the request."""
     writer: Sequence[int] = ()
     """Its slot and incarnation, once a commit has taken the last request."""
+    due_step: int = -1
+    """The outer step of that commit."""
+    has_begun: bool = False
+    """Whether the writer has made that commit itself. One that gets it from a peer writes nothing."""
     asks_again_at: float = math.inf
     outcome: _Outcome | None = None
 
     def on_event(self, event: control_events.ControlEvent | None) -> None:
         match event:
-            case control_events.RunChanged() if event.revision >= self.change:
+            case control_events.RunChanged() if event.revision >= self.change and not self.writer:
                 self.outer_step = min(self.outer_step, event.outer_step)
-                self.writer = event.writer or self.writer
+                self.writer, self.due_step, self.has_begun = event.writer or (), event.outer_step, False
+            case control_events.SyncCommitted() if [event.replica, event.incarnation] == list(self.writer):
+                self.has_begun |= event.outer_step == self.due_step
+                if event.outer_step > self.due_step and not self.has_begun:
+                    self.asks_again_at = -math.inf
             case control_events.CheckpointSaved(resumable=True) if event.outer_step >= self.outer_step:
                 text = f"the checkpoint of step {event.inner_step} is in {event.path}"
                 self.outcome = self.outcome or _Outcome(True, text, event.path)
-            case control_events.CheckpointFailed() if event.outer_step >= self.outer_step:
+            case control_events.CheckpointFailed(error=None) if self.writer and event.outer_step == self.due_step:
                 self.asks_again_at = self.run.clock.monotonic() + _BUSY_S
-                if event.error is not None:
-                    self.outcome = self.outcome or _Outcome(False, event.error)
+            case control_events.CheckpointFailed(error=str(error)) if event.outer_step >= self.outer_step:
+                self.outcome = self.outcome or _Outcome(False, error)
 
     def poll(self) -> _Outcome | None:
         run = self.run

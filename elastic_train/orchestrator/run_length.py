@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
 from elastic_train.config.derived import global_step_tokens
-from elastic_train.config.length import EPOCHS, STEPS, Length
+from elastic_train.config.length import EPOCHS, MOST_STEPS, STEPS, Length
 from elastic_train.config.mixture import training_sources
 from elastic_train.data.host_cache.corpus import tokenizer_folder
 from elastic_train.data.input_checks import check_tokenizer, check_tokens, with_holdout
@@ -31,8 +31,6 @@ from elastic_train.replica.checkpoint.manifest_file import CorruptCheckpoint, re
 from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.run_state.lineage import config_in, stored_settings
 from elastic_train.storage.store_path import Location, StoreRefused
-
-_MOST_STEPS = 2**53
 
 
 class Reached(NamedTuple):
@@ -129,7 +127,7 @@ def length_of(config: RunConfig, epochs: float, sizes: Sequence[int], done: Reac
             "counts from step 0"
         )
     to_come = (epochs * size - read) / of_step
-    if to_come > _MOST_STEPS:
+    if to_come > MOST_STEPS:
         raise ConfigError(f"{setting} takes more than 2^53 steps: lower it")
     # Without rounding, the error of a float could add a step.
     steps = step + max(1, math.ceil(round(to_come, 6)))
@@ -182,6 +180,9 @@ def _resumed_length(config: RunConfig, resume: Location, flags: Collection[str])
 
     if earlier.steps is None or earlier.epochs != epochs:
         return counted()
+    if checkpoint is not None and STEPS in checkpoint.info.history.changes:
+        # `set` has replaced those steps, and `inherit` says so.
+        return earlier._replace(notes=())
     note = f"the run keeps the {_steps_text(earlier.steps)} that were counted for {EPOCHS} = {epochs:g}"
     if tokens != old_tokens:
         note += f", though a step read {old_tokens:,} tokens and now reads {tokens:,}"

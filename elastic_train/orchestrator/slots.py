@@ -78,12 +78,17 @@ class SlotSet:
         """Add or remove replicas. Return the number of the change that removes them.
 
         The lowest free slots are added, since a slot's number chooses its GPUs on this machine. Those without a state
-        are removed first, and then the highest.
+        are removed first, then those that have to leave their hosts anyway, and then the highest.
         """
-        self.wanted, holders = replicas, self._run.run_attempt.holders
+        self.wanted, run_attempt = replicas, self._run.run_attempt
+
+        def dispensability(slot: ReplicaSlot) -> tuple[bool, bool, bool, int]:
+            is_moving = slot.slot in run_attempt.leaving or slot.host_request is not None or slot.successor is not None
+            return slot.slot not in run_attempt.holders, slot.allocation is None, is_moving, slot.slot
+
         for task in self._returning.values():
             task.cancel()
-        staying = sorted(self.staying, key=lambda slot: (slot.slot not in holders, slot.allocation is None, slot.slot))
+        staying = sorted(self.staying, key=dispensability)
         number = self._run.changes.shrink([slot.slot for slot in staying[replicas:]], replicas)
         for slot in staying[replicas:]:
             slot.remove()

@@ -44,12 +44,16 @@ class Accelerators:
         is_set = any(name in environ for name in _ALLOCATOR_VARIABLES)
         return {_ALLOCATOR_VARIABLES[0]: "expandable_segments:True"} if is_nvidia and not is_set else {}
 
+    def suffice_for(self, procs: int) -> bool:
+        """Return whether each of so many processes gets one. On a machine without any, they train on the CPU."""
+        return not self.ids or len(self.ids) >= procs
+
     def check(self, replicas: int, procs: int) -> None:
         """
         Raises:
             EnvironmentProblem: there are some, but not enough for one per process.
         """
-        if self.ids and len(self.ids) < replicas * procs:
+        if not self.suffice_for(replicas * procs):
             raise EnvironmentProblem(
                 f"{replicas} replicas of {procs} processes need {replicas * procs} GPUs, and there are "
                 f"{len(self.ids)} ({self.variable}): lower orchestrator.replicas or "

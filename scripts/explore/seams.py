@@ -19,6 +19,7 @@ import elastic_train.diloco
 from elastic_train.diloco.common.settings import TransferSettings
 from elastic_train.lighthouse.actor import ServerProcess
 from elastic_train.lighthouse.members import Changes, parse
+from elastic_train.orchestrator.visible_devices import Accelerators
 from scripts.explore import ranks, threads
 from scripts.explore.kernel import KERNEL
 from scripts.explore.schedule import CONTROLLER_HOST
@@ -82,7 +83,7 @@ def _transfer_settings(config: Any) -> TransferSettings:
     return replace(TransferSettings.of(config), piece_bytes=_PIECE_BYTES)
 
 
-_NO_ACCELERATORS = SimpleNamespace(ids=(), share=lambda *_: {}, allocator=lambda environ: {})
+_NO_ACCELERATORS = Accelerators(variable="", ids=())
 _COMMAND = SimpleNamespace(with_env=_nothing)
 
 EVERYWHERE: dict[str, object] = {

@@ -24,7 +24,7 @@ from elastic_train.clock import Clock, SystemClock
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.fault_spec import KINDS, POINTS
 from elastic_train.config.keys import value_of, value_text
-from elastic_train.config.live import LIVE_KEYS
+from elastic_train.config.live import LIVE_KEYS, SYNC_EVERY
 from elastic_train.config.mixture import SOURCES, source_names
 from elastic_train.futures import from_storage
 from elastic_train.observe import palette, vocabulary
@@ -235,10 +235,9 @@ class Dashboard:
         """Check the caller's token and return the options for injecting a fault, and what `set` can change."""
         if not self._access.allows(request.headers.get("Authorization", "")):
             return _refused(401, _NEEDS_TOKEN)
-        ranks = range(self._page_state.history.run_state.procs_per_replica)
-        return web.json_response(
-            {"rank": list(ranks), "kind": KINDS, "point": POINTS, **_live_values(self._page_state.config)}
-        )
+        run_state = self._page_state.history.run_state
+        options = {"rank": list(range(run_state.procs_per_replica)), "kind": KINDS, "point": POINTS}
+        return web.json_response(options | _live_values(self._page_state.config, run_state.committed_step))
 
     async def _forward_control(self, request: web.Request) -> web.StreamResponse:
         if not self._access.allows(request.headers.get("Authorization", "")):
@@ -288,13 +287,14 @@ async def _add_headers(_: web.Request, response: web.StreamResponse) -> None:
         response.headers.setdefault(name, value)
 
 
-def _live_values(config: RunConfig | None) -> dict[str, dict[str, str]]:
-    """Return the fields of a request `set`, with the values that are in force. One that is unknown is empty."""
+def _live_values(config: RunConfig | None, step: int) -> dict[str, dict[str, str]]:
+    """Return the fields of a request `set`, with the values in force after a step. One that is unknown is empty."""
     values = {key: config and value_of(config, key) for key in LIVE_KEYS if key != SOURCES}
+    values[SYNC_EVERY] = config and config.diloco.sync_every_at(step)
     sources = () if config is None else zip(source_names(config), config.training.sources, strict=False)
     return {
         "values": {key: "" if value is None else value_text(value) for key, value in values.items()},
-        "weights": {name: f"{source.weight:g}" for name, source in sources},
+        "weights": {name: f"{source.weight_at(step):g}" for name, source in sources},
     }
 
 

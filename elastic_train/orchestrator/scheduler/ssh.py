@@ -161,9 +161,9 @@ class ProcessScheduler(WorkerScheduler):
         self._used_positions: set[int] = set()
 
     def may_have_hosts(self, avoid: Collection[str] = ()) -> bool:
-        orchestrator, accelerators = self._config.orchestrator, len(visible_devices.find(os.environ).ids)
+        orchestrator = self._config.orchestrator
         replicas = len(self._used_positions) // orchestrator.hosts_per_replica + 1
-        return not 0 < accelerators < replicas * orchestrator.procs_per_replica
+        return visible_devices.find(os.environ).suffice_for(replicas * orchestrator.procs_per_replica)
 
     async def _take(self) -> tuple[HostShare, ...]:
         return tuple(self._add_host() for _ in range(self._config.orchestrator.hosts_per_replica))

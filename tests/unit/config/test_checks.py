@@ -426,6 +426,10 @@ CONTRADICTIONS = {
         {"faults.at": '["2.0@5:kill"]'},
         'faults.at: "2.0@5:kill" targets replica 2, but orchestrator.replicas = 2; they count from 0',
     ),
+    "fault beyond the limit of scale": (
+        {"faults.at": '["2.0@5:kill", "3.0@5:kill"]', "orchestrator.max_replicas": "3"},
+        'faults.at: "3.0@5:kill" targets replica 3, but orchestrator.max_replicas = 3; they count from 0',
+    ),
     "fault rank": (
         {"faults.at": '["0.1@5:kill"]'},
         'faults.at: "0.1@5:kill" targets rank 1, but orchestrator.procs_per_replica = 1; they count from 0',

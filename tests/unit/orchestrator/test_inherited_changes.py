@@ -109,6 +109,21 @@ def test_a_flag_or_a_new_value_in_the_file_overrides_that_change_alone(run, in_f
     assert resumed.notes == ["as changed in the resumed run: diloco.grace_s = 2.0; a flag overrides that"]
 
 
+def test_a_run_that_has_shrunk_is_resumed_without_the_faults_of_removed_replicas(start, run) -> None:
+    flags = ("--orchestrator.replicas", "4", "--faults.at", '["3.0@50:kill", "1.0@500:kill"]')
+    run("a", *flags).save(100, {REPLICAS: 2})
+    assert list(start("run", "--run_dir", "b", "--resume", "a").config.faults.at) == ["1.0@500:kill"]
+
+
+def test_a_job_can_resume_a_named_checkpoint_beyond_the_steps_of_its_file(run, call) -> None:
+    run("a").save(1500, {STEPS: 2000})
+    words = ("submit", FILE, "--print", "--scheduler.kind", "slurm", "--resume", "a/checkpoint/step-1500")
+    code, script, error = call(*words)
+    assert (code, "step-1500" in script) == (0, True), error
+    code, _, error = call(*words, "--training.steps", "1000")
+    assert (code, "training.steps is 1000" in error) == (2, True)
+
+
 def test_changes_last_through_a_chain_of_resumes(start, run) -> None:
     run("a").save(100, {SYNC_EVERY: 50, STEPS: 2000})
     run("b", "--resume", "a").save(200, {SYNC_EVERY: 100})
@@ -152,6 +167,15 @@ def test_a_flag_for_the_epochs_overrides_a_changed_length(run, monkeypatch) -> N
     run("a").save(100, {STEPS: 2000})
     monkeypatch.setattr(run_length, "_resumed_length", lambda *_: Length(1000, 2.0))
     assert run("b", "--resume", "a", "--training.epochs", "2").config.training.steps == 1000
+
+
+def test_a_resume_does_not_claim_to_keep_the_steps_of_epochs_that_set_has_replaced(start, run, monkeypatch) -> None:
+    monkeypatch.setattr(run_length, "_stored_length", lambda _: Length(1000, 1.0))
+    run("a").save(100, {})
+    run("b").save(100, {STEPS: 2000})
+    for name, steps in (("a", 1000), ("b", 2000)):
+        resumed = start("run", "--run_dir", f"{name}2", "--resume", name).loaded
+        assert (resumed.config.training.steps, "keeps the 1" in str(resumed.notes)) == (steps, name == "a")
 
 
 def test_a_change_that_does_not_fit_a_new_flag_is_refused(call, run) -> None:

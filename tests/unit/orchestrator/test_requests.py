@@ -1,18 +1,21 @@
 """``scale``, ``set`` and ``checkpoint`` in the controller: each is refused at once, or ends once in the log."""
 
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from elastic_train.config import RunConfig
 from elastic_train.config.derived import global_step_tokens
-from elastic_train.config.live import REPLICAS, ConfigHistory
+from elastic_train.config.live import REPLICAS, ConfigHistory, with_settings
 from elastic_train.config.source_schema import SourceConfig
 from elastic_train.data.run_data import RunData
-from elastic_train.data.sources import Source
+from elastic_train.data.sources import Source, find_training_sources
 from elastic_train.lighthouse.members import Member
 from elastic_train.orchestrator import requests, visible_devices
+from elastic_train.orchestrator.scheduler.ssh import ProcessScheduler, SshScheduler
 from elastic_train.orchestrator.visible_devices import Accelerators
 from elastic_train.replica.incarnation import TrainResult
 from tests.support.live_scene import LiveScene
@@ -123,6 +126,30 @@ def test_the_source_with_the_fewest_shards_limits_the_replicas(tmp_path: Path) -
             scene.run.data = RunData(training=tuple(sources))
             assert_refused(scene, await scene.scale(6), "has 5 shards")
             assert (await scene.scale(5))["ok"]
+
+    play(scenario)
+
+
+@pytest.mark.parametrize(("gpu_count", "has_room"), [(0, True), (3, False), (4, True)])
+def test_a_successor_on_this_machine_needs_gpus_of_its_own(tmp_path: Path, gpus, gpu_count: int, has_room) -> None:
+    gpus.extend("0123"[:gpu_count])
+    scheduler = ProcessScheduler(with_settings(RunConfig(), TWO_RANKS), tmp_path, print)
+    play(scheduler._take)
+    assert scheduler.may_have_hosts() == has_room
+
+
+@pytest.mark.parametrize(("hosts", "lacking"), [("ab", 1), ("abc", 0)])
+def test_scale_says_for_how_many_replicas_the_ssh_hosts_have_no_room(tmp_path: Path, hosts: str, lacking: int) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path) as scene:
+            settings = {"scheduler.kind": "ssh", "scheduler.hosts": tuple(hosts), "scheduler.replicas_per_host": 1}
+            ssh = SshScheduler(with_settings(scene.run.config, settings), tmp_path, print)
+            for _ in range(2):
+                await ssh._take()
+            with mock.patch.dict(vars(scene.run), scheduler=ssh), mock.patch.object(scene.all, "scale"):
+                text = (await scene.scale(3))["text"]
+                scene.requests._pending.clear()
+            assert ("the hosts have no room for 1 of them" in text) == bool(lacking)
 
     play(scenario)
 
@@ -355,6 +382,28 @@ def test_epochs_are_counted_from_the_tokens_so_far(tmp_path: Path, epoch_tokens,
     play(scenario)
 
 
+def test_a_source_that_loses_its_weight_is_no_part_of_an_epoch(tmp_path: Path, monkeypatch) -> None:
+    step_tokens = global_step_tokens(RunConfig())
+    sizes = {"org/web": 1000 * step_tokens, "org/code": 100 * step_tokens}
+    monkeypatch.setattr(
+        requests, "source_sizes", lambda _, data: [sizes[one.name] for one in data.training if one.weights[0][1]]
+    )
+
+    async def scenario() -> None:
+        sources = [SourceConfig(dataset=name).table() for name in sizes]
+        async with LiveScene(tmp_path, settings={"training.sources": sources}) as scene:
+            vars(scene.run)["data"] = RunData(training=tuple(find_training_sources(scene.run.config)))
+            vars(scene.progress).update(inner_step=500, committed_step=500, tokens_in_model=500 * step_tokens)
+            scene.progress.learning.sources += [
+                SimpleNamespace(name=name, tokens=steps * step_tokens)
+                for name, steps in zip(sizes, (450, 50), strict=True)
+            ]
+            assert (await scene.set({"training.epochs": "3"}, {"org/web": "0"}))["ok"]
+            assert scene.registry.changes[-1].settings["training.steps"] == 500 + 250
+
+    play(scenario)
+
+
 def test_epochs_that_the_run_has_made_are_refused(tmp_path: Path, epoch_tokens: int) -> None:
     async def scenario() -> None:
         async with LiveScene(tmp_path) as scene:
@@ -455,6 +504,32 @@ def test_a_checkpoint_whose_writer_is_busy_is_asked_for_after_a_pause(tmp_path: 
             assert await saves(scene) == 2
             scene.commit(Member(1, 0))
             assert (await saves(scene), await scene.ends()) == (2, [])
+
+    play(scenario)
+
+
+def test_a_checkpoint_under_way_is_not_asked_for_again_if_it_holds_up_a_later_one(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path) as scene:
+            await request_save(scene)
+            await scene.checkpoint()
+            scene.commit(Member(1, 0))
+            report(scene, "checkpoint_failed", 3)
+            scene.clock.advance(60)
+            # Only the second request asks again.
+            assert await saves(scene) == 3
+
+    play(scenario)
+
+
+@pytest.mark.parametrize(("own_commits", "asked"), [([2, 3], 1), ([3], 2)], ids=["it has begun", "it has caught up"])
+def test_a_checkpoint_whose_writer_has_missed_the_commit_is_asked_for_again(tmp_path, own_commits, asked) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path) as scene:
+            await request_save(scene)
+            for outer_step in own_commits:
+                report(scene, "sync_committed", outer_step, participants=[0, 1], tokens=8)
+            assert await saves(scene) == asked
 
     play(scenario)
 

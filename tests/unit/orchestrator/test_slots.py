@@ -7,9 +7,10 @@ import pytest
 
 from elastic_train.config.live import REPLICAS, ConfigHistory
 from elastic_train.lifecycle import ReplicaState
+from elastic_train.orchestrator.run_attempt import RunAttempt, StartBarrier
 from elastic_train.replica.incarnation import TrainResult
 from tests.support.live_scene import DEVICE_ERROR, LiveScene
-from tests.support.scene import KILLED, play
+from tests.support.scene import END_S, KILLED, play
 from tests.support.waiting import until
 
 THREE = {REPLICAS: 3}
@@ -91,6 +92,32 @@ def test_replicas_without_hosts_go_first_and_then_those_without_a_state(tmp_path
             for replicas, staying in ((3, [1, 2, 3]), (2, [2, 3]), (1, [2])):
                 scene.all.scale(replicas)
                 assert [slot.slot for slot in scene.all.staying] == staying
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("timeout_s", [0.0, 120.0], ids=["it leaves", "it waits for a successor"])
+def test_a_replica_that_has_to_move_goes_before_the_highest(tmp_path: Path, timeout_s: float) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path, "ab", {"orchestrator.successor_timeout_s": timeout_s}) as scene:
+            await scene.drain(0)
+            scene.all.scale(1)
+            assert [slot.slot for slot in scene.all.staying] == [1]
+
+    play(scenario)
+
+
+@pytest.mark.parametrize(("hosts", "first"), [("ab", {0, 1}), ("abc", {0, 1, 2})])
+def test_the_start_waits_for_a_new_replica_only_if_it_has_hosts(tmp_path: Path, hosts: str, first: set[int]) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path, hosts) as scene:
+            scene.may_start.clear()
+            ended, scene.run.run_attempt = scene.run.run_attempt, RunAttempt(barrier=StartBarrier(2), number=1)
+            ended.end()
+            await scene.scale(3)
+            await scene.settle()
+            scene.may_start.set()
+            assert await scene.run.run_attempt.barrier.open_when_ready(10 * END_S, min_slots=1) == first
 
     play(scenario)
 

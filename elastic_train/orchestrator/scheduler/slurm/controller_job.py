@@ -21,6 +21,7 @@ from elastic_train import runtime
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
 from elastic_train.config.scheduler.slurm_checks import save_margin_s
 from elastic_train.orchestrator import run_folder
+from elastic_train.orchestrator.inherited_changes import inherit
 from elastic_train.orchestrator.resume import (
     names_checkpoint,
     refuse_step_without_run,
@@ -29,6 +30,7 @@ from elastic_train.orchestrator.resume import (
     without_load_step,
 )
 from elastic_train.orchestrator.resume_candidates import checkpoint_folder, resumed_run
+from elastic_train.orchestrator.run_length import likely_checkpoint
 from elastic_train.orchestrator.scheduler import check_scheduler
 from elastic_train.orchestrator.scheduler.queue import JobRefused, QueueUnreachable
 from elastic_train.orchestrator.scheduler.slurm import commands
@@ -61,7 +63,7 @@ def describe(
         EnvironmentProblem: the named checkpoint cannot be resumed.
     """
     _require_slurm(config)
-    config, resume = _resolve_resume(config, resume)
+    config, resume = _resolve_resume(config, resume, overriding)
     return _script(config, name, run_folder.proposed(config, name, run_dir), resume, overriding)
 
 
@@ -92,7 +94,7 @@ def submit(
     """
     _require_slurm(config)
     require_store(config, writes=True)
-    config, resume = _resolve_resume(config, resume)
+    config, resume = _resolve_resume(config, resume, overriding)
     check_scheduler(config)
     folder = run_folder.reserve(config, name, run_dir)
     script = _script(config, name, folder, resume, overriding)
@@ -118,7 +120,9 @@ def submit(
         ) from error
 
 
-def _resolve_resume(config: RunConfig, resume: Location | None) -> tuple[RunConfig, Location | None]:
+def _resolve_resume(
+    config: RunConfig, resume: Location | None, overriding: Collection[str]
+) -> tuple[RunConfig, Location | None]:
     """Check a named checkpoint before the job waits in the queue, and name it by its folder alone.
 
     The newest checkpoint of a run is found when the job starts: that run may still be training now.
@@ -126,7 +130,9 @@ def _resolve_resume(config: RunConfig, resume: Location | None) -> tuple[RunConf
     if resume is None:
         refuse_step_without_run(config)
     elif names_checkpoint(config, resume):
-        resume = resumption(config, resume).checkpoint.path
+        likely = likely_checkpoint(config, resume)
+        changed = config if likely is None else inherit(config, likely.info, overriding).config
+        resume = resumption(changed, resume).checkpoint.path
     elif isinstance(resume, StorePath):
         refuse_ambiguous(resume)
     return without_load_step(config), resume

@@ -12,11 +12,12 @@ import pytest
 from aiohttp.test_utils import TestClient, TestServer
 from prometheus_client.parser import text_string_to_metric_families
 
-from elastic_train.config import EnvironmentProblem
+from elastic_train.config import EnvironmentProblem, RunConfig
+from elastic_train.config.live import with_settings
 from elastic_train.event_types import CAUSES
 from elastic_train.observe.dashboard import app as app_module
 from elastic_train.observe.dashboard.access import FILE, Access
-from elastic_train.observe.dashboard.app import make_app
+from elastic_train.observe.dashboard.app import _live_values, make_app
 from elastic_train.observe.dashboard.page_state import COMMIT_COLUMNS, PageState
 from elastic_train.observe.history import RunHistory
 from elastic_train.observe.logged_steps import FIGURES
@@ -96,6 +97,17 @@ def test_status_and_history_routes_match_the_log(run_dir: Path, upto: float) -> 
         ]
 
     visit(run_dir, look)
+
+
+@pytest.mark.parametrize(("step", "interval", "weight"), [(99, "10", "1"), (100, "50", "0.25")])
+def test_the_form_for_set_has_the_planned_values_that_are_in_force(step: int, interval: str, weight: str) -> None:
+    sources = [{"dataset": "org/web", "weight_from_step": {"100": 0.25}}, {"dataset": "org/code"}]
+    settings = {"diloco.sync_every": 10, "diloco.sync_every_from_step": {"100": 50}, "training.sources": sources}
+    fields = _live_values(with_settings(RunConfig(), settings), step)
+    assert (fields["values"]["diloco.sync_every"], fields["weights"]) == (
+        interval,
+        {"org/web": weight, "org/code": "1"},
+    )
 
 
 def test_window_route_returns_only_the_requested_time_range(run_dir: Path) -> None:
