@@ -27,6 +27,7 @@ class RunChanges:
         log: EventLog,
         publish: Callable[[RunChange], None],
     ) -> None:
+        self._config = config
         self._history = history
         self._log = log
         self._publish = publish
@@ -36,9 +37,9 @@ class RunChanges:
         """The slots that have a share of the data or will get one, each with the number of that change."""
         self.wanted = with_settings(config, self._first.settings)
         """The config with all changes, also those that no commit has taken yet."""
-        self.committed = LiveConfig(config, schedule_of(config, checkpoint))
+        self.committed = self._begin(checkpoint)
         """As far as the log tells."""
-        self.start = self._begin(checkpoint)
+        self.start = self.committed.revision
         """The revision that the present run attempt has begun with."""
         log.subscribe(self._on_event)
 
@@ -70,7 +71,8 @@ class RunChanges:
 
     def restart_from(self, checkpoint: Checkpoint) -> None:
         """Begin a run attempt. It has all changes from its first step on, also those made after the checkpoint."""
-        self.start = self._begin(checkpoint)
+        self.committed = self._begin(checkpoint)
+        self.start = self.committed.revision
         self.log_start()
 
     def log_start(self) -> None:
@@ -78,12 +80,12 @@ class RunChanges:
         if self.start.number or self.start.settings:
             self._log.emit("run_changed", **self.committed.event_fields())
 
-    def _begin(self, checkpoint: Checkpoint | None) -> Revision:
-        schedule = schedule_of(config := self.committed.first_config, checkpoint)
-        self.committed = LiveConfig(config, schedule, self._first)
+    def _begin(self, checkpoint: Checkpoint | None) -> LiveConfig:
+        schedule = schedule_of(self._config, checkpoint)
+        live = LiveConfig(self._config, schedule, self._first)
         if self._changes or self._first.settings:
-            self.committed.take(self._changes, schedule.first, None)
-        return self.committed.revision
+            live.take(self._changes, schedule.first, None)
+        return live
 
     def _settings_for(self, size: int) -> dict[str, Any]:
         """Return the settings that make ``size`` the planned number of replicas."""
