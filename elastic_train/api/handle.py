@@ -193,6 +193,9 @@ class RunHandle:
         return self.status().export(out, step=step, dtype=dtype, quiet=self._quiet)
 
     def _request(self, request: Request, wait: bool) -> Reply:
+        # The controller opens its socket a moment after the run's start.
+        while not (RunFolder(self.run_dir).controller.exists() or self._command.has_ended):
+            self._command.pause()
         *_, reply = islice(follow_request(self.run_dir, request), 1 + wait)
         if not reply["ok"]:
             raise ChangeRefused(reply["text"])

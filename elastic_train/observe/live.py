@@ -224,12 +224,12 @@ class LiveView:
     def _view(self) -> RenderableType:
         height = self.console.size.height
         with self._lock:
-            # Sources get a third of the lines that a tall terminal has to spare.
-            sources = max(_SOURCES_SHOWN, (height - _OTHER_LINES) // 3)
-            varying = len(data_use.lines(self.run_state, sources)) + len(self.run_state.changes.requests)
-            max_rows = max(1, height - _OTHER_LINES - varying)
             is_gone = self.is_abandoned
             now = None if is_gone else self._clock.now() + self.run_state.clock_offset_s
+            # Sources get a third of the lines that a tall terminal has to spare.
+            sources = max(_SOURCES_SHOWN, (height - _OTHER_LINES) // 3)
+            varying = len(data_use.lines(self.run_state, sources)) + len(messages.requests(self.run_state, now))
+            max_rows = max(1, height - _OTHER_LINES - varying)
             message_lines = Text("\n".join(self._event_messages)).wrap(self.console, self.console.width)
             replicas = table.replicas(self.run_state, now, max_rows, width=self.console.width, is_abandoned=is_gone)
             lower = [replicas, Text(), Text("\n").join(message_lines[-_MESSAGE_LINES:])]

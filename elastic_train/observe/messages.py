@@ -10,11 +10,13 @@ import json
 import math
 import shlex
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import PurePath
 from typing import Any
 
-from elastic_train.config.mixture import SOURCES
+from elastic_train.config import ConfigError, RunConfig
+from elastic_train.config.live import CHANGING_KEYS, settings_text, with_settings
 from elastic_train.event_types import IMPORT_WAIT, LINK_WAIT, PREEMPTED, SUPERVISOR
 from elastic_train.events import Record
 from elastic_train.observe import headline, vocabulary
@@ -316,31 +318,35 @@ def incidents(run_state: RunState, latest: int) -> list[str]:
 
 def change_message(change: Change) -> str:
     """Describe the settings of a change."""
-    settings = ", ".join(f"{key} = {_value(key, value)}" for key, value in change.settings.items())
+    settings = ", ".join(_setting(key, value) for key, value in change.settings.items())
     return printable(f"changed at step {change.inner_step}: {settings}")
 
 
-def _value(key: str, value: Any) -> str:
-    if key == SOURCES and isinstance(value, list) and all(isinstance(source, dict) for source in value):
-        return f"the weights {json.dumps([source.get('weight', 1) for source in value])}"
-    return "none" if value is None else f"{value:g}" if isinstance(value, float) else json.dumps(value)
+def _setting(key: str, value: Any) -> str:
+    # A later release may have logged another key, or another kind of value.
+    with suppress(ConfigError):
+        if key in CHANGING_KEYS:
+            return settings_text(with_settings(RunConfig(), {key: value}), [key])
+    return f"{key} = {json.dumps(value)}"
 
 
 def changes(run_state: RunState, latest: int) -> list[str]:
     """Describe the `latest` changes of settings, and each earlier one of which a value still holds."""
     made = run_state.changes.made
     in_force = {key: index for index, change in enumerate(made) for key in change.settings}.values()
-    return [change_message(change) for k, change in enumerate(made) if k >= len(made) - latest or k in in_force]
+    lines = [change_message(change) for k, change in enumerate(made) if k >= len(made) - latest or k in in_force]
+    if left_out := len(made) - len(lines):
+        lines.insert(0, f"earlier changes that no longer hold: {left_out} (`elastic-train status --json` has all)")
+    return lines
 
 
 def requests(run_state: RunState, now: float | None) -> list[str]:
     """Describe the requests that the run has not carried out yet. `now` is None if it is no longer live."""
     if now is None or run_state.ended_t is not None:
         return []
-    return [
-        printable(f"requested, and not done yet: {request.text or request.request}")
-        for request in run_state.changes.requests.values()
-    ]
+    texts = [request.text or request.request for request in run_state.changes.requests.values()]
+    texts += [f"the move of replica {replica}" for replica in sorted(run_state.changes.moving)]
+    return [printable(f"requested, and not done yet: {text}") for text in texts]
 
 
 def catch_ups(run_state: RunState) -> list[str]:

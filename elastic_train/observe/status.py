@@ -209,6 +209,7 @@ def present(run_state: RunState, controller: Controller | None, now: float | Non
             "retired": run_state.retired,
             "settings": run_state.changes.settings,
             "requests": [dataclasses.asdict(request) for request in run_state.changes.requests.values()],
+            "moving": sorted(run_state.changes.moving),
             "went_back_to": run_state.went_back_to,
             "lighthouse_losses": run_state.lighthouse_losses,
             "checkpoint": None if run_state.checkpoint is None else dataclasses.asdict(run_state.checkpoint),

@@ -18,6 +18,7 @@ from elastic_train.config.live import (
     setting_of,
     settings_text,
 )
+from elastic_train.config.outer_settings import MOMENTUM_KEYS
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
 
 
@@ -38,8 +39,11 @@ def inherit(config: RunConfig, info: CheckpointInfo, flags: Collection[str]) -> 
     Raises:
         ConfigError: the changes do not fit the rest of the config.
     """
-    history = info.history.for_resume(config, {*flags, *([STEPS] if EPOCHS in flags else [])})
-    replicas, notes = history.latest(REPLICAS, config.orchestrator.replicas), []
+    flags = {*flags, *([STEPS] if EPOCHS in flags else [])}
+    history, notes = info.history.for_resume(config, flags), []
+    if undone := [key for key in info.history.changes if key not in {*history.changes, *flags, *MOMENTUM_KEYS}]:
+        notes.append(f"the config overrides what was changed in the resumed run: {settings_text(config, undone)}")
+    replicas = history.latest(REPLICAS, config.orchestrator.replicas)
     if config.scheduler.kind == "ssh" and replicas != config.orchestrator.replicas:
         # Its default follows the number of replicas, but a host has no more GPUs than before.
         config = replace(config, scheduler=replace(config.scheduler, replicas_per_host=config.replicas_per_host))

@@ -56,8 +56,11 @@ class Moves:
             return {"ok": False, "text": "the run is ending, so all its replicas leave"}
         if host is not None:
             slots = [slot for slot in self._slots if slot.allocation and host in slot.allocation.host_names]
-        elif 0 <= (number := int(request["replica"])) < len(self._slots):
+        elif 0 <= (number := int(request["replica"])) < len(self._slots) and not self._is_gone(self._slots[number]):
             slots = [self._slots[number]]
+        elif any(map(self._is_gone, self._slots)):
+            present = ", ".join(str(slot.slot) for slot in self._slots if not self._is_gone(slot))
+            return {"ok": False, "text": f"the run has no replica {number}, only {present}"}
         else:
             return {"ok": False, "text": f"there are {len(self._slots)} replicas, counted from 0"}
         if not slots:
@@ -163,6 +166,9 @@ class Moves:
     def _move_of(self, slot: ReplicaSlot) -> _Move | None:
         move = self._moves.get(slot.slot)
         return move if move is not None and move.allocation is slot.allocation else None
+
+    def _is_gone(self, slot: ReplicaSlot) -> bool:
+        return slot.is_removed and slot.state.is_end
 
     def _trains(self, slot: ReplicaSlot) -> bool:
         return slot.state is ReplicaState.RUNNING and not (slot.is_removed or self._run.draining)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import math
 import os
@@ -35,6 +36,8 @@ logger = logging.getLogger(__name__)
 _POLL_S = 0.1
 _BUSY_S = 5.0
 """Pause before a checkpoint is asked for again, while the one before is still being written."""
+_START_S = 20.0
+"""How long a request right after the run's start waits for the registry. Its sender waits a little longer."""
 
 
 class _Outcome(NamedTuple):
@@ -63,6 +66,8 @@ class Requests:
 
     async def answer(self, request: Request) -> Reply:
         """Begin to carry a request out. The reply has the ``number`` of its events."""
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self._slots.has_started.wait(), _START_S)
         try:
             self._check_live()
             match request["op"]:
@@ -95,9 +100,9 @@ class Requests:
         if not diloco.traits.uses_registry:
             engines = engines_text(lambda traits: traits.uses_registry)
             raise ConfigError(f'a run with diloco.engine = "{diloco.engine}" cannot change: that takes {engines}')
-        if not self._slots.tasks and not self._slots.is_ending:
+        if not self._slots.has_started.is_set():
             raise EnvironmentProblem("the run has not started its replicas yet: try again in a moment")
-        if self._slots.is_ending:
+        if self._slots.is_ending or not self._slots.tasks:
             raise EnvironmentProblem("the run is ending, and takes no more changes: make them at a resume")
 
     def _accept(self, name: str, asked: str, answer: str, poll: Callable[[], _Outcome | None]) -> Reply:
@@ -205,14 +210,15 @@ class Requests:
     async def _set(self, values: dict[str, str], weights: dict[str, str]) -> Reply:
         run, changes = self._run, self._run.changes
         settings = requested_settings(changes.wanted, values, weights, self._run_state.inner_step)
+        values = {key.replace("-", "_"): text for key, text in values.items()}
         if EPOCHS in settings:
             steps = await self._count_steps(settings.pop(EPOCHS), settings)
             self._check_live()
-            others = {key: text for key, text in values.items() if key.replace("-", "_") != EPOCHS}
+            others = {key: text for key, text in values.items() if key != EPOCHS}
             settings = requested_settings(
                 changes.wanted, others | {STEPS: str(steps)}, weights, self._run_state.inner_step
             )
-        named = [key for key in settings if key != LATER_INTERVALS or settings[key]]
+        named = [key for key in settings if key != LATER_INTERVALS or settings[key] or key in values]
         asked = settings_text(with_settings(changes.wanted, settings), named)
         before, change = changes.wanted, changes.set(settings)
 

@@ -589,9 +589,9 @@ class ReplicaSlot:
     def _log_preemption(self) -> ReplicaFailure:
         """Log and return the failure of a replica that drained, for a preemption or at the user's request."""
         error = ASKED_TO_LEAVE if self._asked_to_leave == self._incarnation_number else PREEMPTED
-        return self._log_failure(
-            ReplicaFailure(cause="preempted", rank=None, step=self._hosts.segments.step, error=error)
-        )
+        # Metrics are not logged at every step.
+        step = max(self._hosts.segments.step, self._run.changes.committed.schedule.start(self.outer_step))
+        return self._log_failure(ReplicaFailure(cause="preempted", rank=None, step=step, error=error))
 
     def _log_failure(self, failure: ReplicaFailure) -> ReplicaFailure:
         """Log a failure that only the controller sees, and return it with its host."""

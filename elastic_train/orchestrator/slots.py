@@ -32,6 +32,7 @@ class SlotSet:
         self.wanted = len(self.all)
         self.tasks: dict[asyncio.Task[SlotEnd], ReplicaSlot] = {}
         """Those that run the slots, until the manager has taken their results."""
+        self.has_started = asyncio.Event()
         self._has_ended_task = asyncio.Event()
         self._last_tasks: dict[int, asyncio.Task[SlotEnd]] = {}
         self._coming: set[int] = set()
@@ -58,6 +59,7 @@ class SlotSet:
         """Start the slots that the run begins with."""
         for slot in self.all:
             self.track(asyncio.ensure_future(slot.run()), slot)
+        self.has_started.set()
 
     def track(self, task: asyncio.Task[SlotEnd], slot: ReplicaSlot) -> None:
         """Add a task that runs a slot."""

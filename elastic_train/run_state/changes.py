@@ -54,6 +54,8 @@ class ChangeTracker:
         self.leaving: tuple[int, ...] = ()
         self.requests: dict[int, PendingRequest] = {}
         """By number."""
+        self.moving: set[int] = set()
+        """The replicas that have asked for a successor, and are not on their next hosts yet."""
         self._first_replicas = replicas
         self._slopes: list[_Slope] = []
         self._start_revision = 0

@@ -363,6 +363,9 @@ class RunState:
     def _on_request_ended(self, t: float, event: Record) -> None:
         self.changes.requests.pop(event["number"], None)
 
+    def _on_successor_requested(self, t: float, event: Record) -> None:
+        self.changes.moving.add(event["replica"])
+
     def _on_replica_added(self, t: float, event: Record) -> None:
         is_unknown = event["replica"] not in self._slots
         slot = self._ensure_slot(event["replica"])
@@ -376,6 +379,7 @@ class RunState:
         slot, _ = self._enter_incarnation(event)
         self._forget_failure(slot.view.slot)
         self._waits.end_all(slot, t)
+        self.changes.moving.discard(slot.view.slot)
         slot.on_removed(t)
         self._forget_pace()
 
@@ -419,6 +423,7 @@ class RunState:
     def _on_allocation_granted(self, t: float, event: Record) -> None:
         slot = self._ensure_slot(event["replica"])
         slot.view = replace(slot.view, hosts=tuple(map(str, event.get("hosts", ()))))
+        self.changes.moving.discard(event["replica"])
 
     def _on_replica_finished(self, t: float, event: Record) -> None:
         slot, is_current = self._enter_incarnation(event)
@@ -524,6 +529,7 @@ class RunState:
     def _on_replica_retired(self, t: float, event: Record) -> None:
         self.retired[event["replica"]] = event.get("cause", "")
         self._recoveries.retire(event["replica"])
+        self.changes.moving.discard(event["replica"])
 
     def _on_donor_selected(self, t: float, event: Record) -> None:
         self._recoveries.update(self._key(event), donors=distinct(event["donors"]))

@@ -61,6 +61,7 @@ STATUS_FIELDS = {
     "`seconds` by bucket while it was part of the run, and its own `tokens_per_s`, committed or not",
     "settings": "by key, the present values of all that were changed in this run folder; `changes` says when",
     "requests": "the requests `scale`, `set` and `checkpoint` that have not ended",
+    "moving": "the replicas that wait for their successor",
     "interval_cost": "[what DiLoCo's interval costs](operations.md#the-cost-of-the-interval): `sync_every`, `step_s`, "
     "`sync_s`, `sync_share`, `wait_share`, `lost_steps_per_failure` and `suggested_sync_every`; null until it is known",
     "subject": "model, data and starting weights",

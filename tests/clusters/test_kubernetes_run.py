@@ -16,7 +16,7 @@ from scripts.testbed.kubernetes import CHECKOUT, KubernetesTestbed
 from scripts.testbed.kubernetes_machine import wait_for
 from scripts.testbed.kubernetes_programs import ClusterFailed
 from scripts.testbed.launched_run import WITHOUT_HOLDOUT, process_of_rank
-from tests.process.resizing import CHANGE_S, check_whole_run, grow_and_shrink
+from tests.process.resizing import CHANGE_S, check_successor_came_first, check_whole_run, grow_and_shrink
 from tests.support import own_model
 from tests.support.controller_jobs import kill_controller, last_commit
 from tests.support.event_logs import check_invariants, named
@@ -191,6 +191,23 @@ def test_a_run_goes_from_2_to_6_to_3_replicas_and_deletes_the_pods_of_those_that
     applied.kubectl("delete", f"job/{RUN}", "--wait=false")
     wait_for(lambda: named(run, "run_finished"), "the run has not ended", TRAIN_S)
     check_whole_run(run)
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(3 * CHANGE_S)
+def test_the_replica_of_a_cordoned_node_moves_its_successor_first(cluster, namespace):
+    applied = AppliedRun(cluster, namespace, "--orchestrator.replicas", "2", "--debug.min_step_s", "0.3")
+    run = FirstController(applied)
+    run.wait_for_event("sync_committed", TRAIN_S, lambda commit: len(commit["participants"]) == 2)
+    (node,) = named(run, "allocation_granted", replica=1)[0]["hosts"]
+    cluster.kubectl("cordon", node)
+    try:
+        drain = (sys.executable, "-P", "-m", "elastic_train", "drain", str(applied.dump), "--host", node)
+        assert "replica 1 trains on until its successor is ready" in applied.kubectl("exec", f"job/{RUN}", "--", *drain)
+        check_successor_came_first(run, 1, "host")
+        wait_for(lambda: node not in {pod["spec"]["nodeName"] for pod in applied.pods("worker")}, "a pod is left", 60)
+    finally:
+        cluster.kubectl("uncordon", node)
 
 
 @pytest.mark.extended

@@ -25,7 +25,7 @@ def controller(tmp_path: Path) -> Iterator[PlayedController]:
 
 
 def handle_of(controller: PlayedController) -> RunHandle:
-    command: Any = SimpleNamespace(reports=lambda: {"run_dir": str(controller.run_dir)})
+    command: Any = SimpleNamespace(reports=lambda: {"run_dir": str(controller.run_dir)}, has_ended=True)
     return RunHandle(command, quiet=True)
 
 
@@ -37,6 +37,13 @@ def test_a_change_returns_its_end_and_a_checkpoint_its_path(controller: PlayedCo
         {"op": "set", "values": {"optimizer.lr": "0.5"}, "weights": {}},
         {"op": "checkpoint"},
     ]
+
+
+def test_a_change_right_after_the_start_waits_for_the_controllers_socket(controller: PlayedController) -> None:
+    address = controller.run_dir / "controller.json"
+    hidden, handle = address.rename(address.with_name("hidden")), handle_of(controller)
+    vars(handle._command).update(has_ended=False, pause=lambda: hidden.rename(address))
+    assert handle.scale(3) == "carried out"
 
 
 def test_without_the_wait_a_change_returns_once_it_is_accepted(controller: PlayedController) -> None:

@@ -90,11 +90,26 @@ def test_status_lists_changes_and_requests_until_they_end(tmp_path: Path) -> Non
     assert on_live_view([refused])[0].splitlines()[0].endswith("warning: no room")
 
 
+@pytest.mark.parametrize("end", ["allocation_granted", "replica_removed", "replica_retired"])
+def test_status_lists_a_move_until_the_replica_has_its_next_hosts(tmp_path: Path, end: str) -> None:
+    asked = event(11.0, "successor_requested", 1, reason="drain")
+    name_controller(folder_of(tmp_path, [*resized_events(upto=5.0), asked]), os.getpid())
+    assert re.findall("not done yet: (.*)", on_console(tmp_path)) == ["the move of replica 1"]
+    assert on_dashboard(tmp_path)["moving"] == [1]
+    assert "not done yet" not in on_console(folder_of(tmp_path, [event(12.0, end, 1, hosts=["b"], cause="signal")]))
+
+
+def test_a_change_of_a_later_release_is_shown_as_it_was_logged() -> None:
+    log = [changed(1, 1, 10, 2, settings={"diloco.new": [1], "optimizer.lr": "auto"})]
+    assert messages.changes(RunState.of(log), 1) == ['changed at step 10: diloco.new = [1], optimizer.lr = "auto"']
+
+
 def test_an_old_change_stays_listed_while_its_value_holds() -> None:
     first = {"optimizer.lr": 3e-4, "training.sources": [{"dataset": "a", "weight": 0.3}, {"dataset": "b"}]}
     log = [changed(k, k, 10 * k, 2, settings=first | {"diloco.sync_every": k}) for k in range(1, 5)]
     assert messages.changes(RunState.of(log), latest=1) == [
-        "changed at step 10: optimizer.lr = 0.0003, training.sources = the weights [0.3, 1], diloco.sync_every = 1",
+        "earlier changes that no longer hold: 2 (`elastic-train status --json` has all)",
+        "changed at step 10: optimizer.lr = 0.0003, the weights a = 0.3, b = 1, diloco.sync_every = 1",
         "changed at step 40: diloco.sync_every = 4",
     ]
 

@@ -107,6 +107,8 @@ def test_a_flag_or_a_new_value_in_the_file_overrides_that_change_alone(run, in_f
     resumed = run("b", "--resume", "a", *flags)
     assert (resumed.config.diloco.sync_every, resumed.config.diloco.grace_s) == (interval, 2.0)
     assert resumed.notes == ["as changed in the resumed run: diloco.grace_s = 2.0; a flag overrides that"]
+    undone = "the config overrides what was changed in the resumed run: diloco.sync_every = 20"
+    assert [note for note in resumed.loaded.notes if "config overrides" in note] == [undone] * (in_file == 20)
 
 
 def test_a_run_that_has_shrunk_is_resumed_without_the_faults_of_removed_replicas(start, run) -> None:

@@ -183,6 +183,30 @@ def test_a_drain_of_an_unused_host_or_of_this_machine_is_refused(tmp_path: Path,
     play(scenario)
 
 
+def test_a_drain_of_a_removed_replica_names_those_that_the_run_has(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path, settings={REPLICAS: 3}) as scene:
+            scene.slots[1].remove()
+            scene.end_training(1)
+            await until(lambda: scene.slots[1].state.is_end)
+            for replica in (1, 5):
+                assert (await scene.drain(replica))["text"] == f"the run has no replica {replica}, only 0, 2"
+
+    play(scenario)
+
+
+def test_a_drain_is_reported_at_the_step_of_its_last_commit(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path, settings={"orchestrator.successor_timeout_s": 0.0}) as scene:
+            await scene.drain(0)
+            scene.on("a").emit("replica_left", outer_step=3)
+            scene.run.run_attempt.outer_steps[1] = 3
+            scene.end_training(0)
+            assert (await until(lambda: scene.events("failure_detected")))[0]["step"] == 30
+
+    play(scenario)
+
+
 def test_a_drain_of_a_successors_host_says_when_to_ask_again(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with LiveScene(tmp_path) as scene:

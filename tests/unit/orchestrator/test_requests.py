@@ -1,5 +1,6 @@
 """``scale``, ``set`` and ``checkpoint`` in the controller: each is refused at once, or ends once in the log."""
 
+import asyncio
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -418,6 +419,28 @@ def test_epochs_are_refused_if_the_run_stops_while_they_are_counted(tmp_path: Pa
         async with LiveScene(tmp_path) as scene:
             monkeypatch.setattr(requests, "source_sizes", lambda *_: setattr(scene.run, "draining", True) or [10**9])
             assert_refused(scene, await scene.set({"training.epochs": "1"}), "the run is ending")
+
+    play(scenario)
+
+
+def test_a_request_right_after_the_runs_start_waits_for_its_replicas(tmp_path: Path, monkeypatch) -> None:
+    async def scenario() -> None:
+        scene = LiveScene(tmp_path)
+        with monkeypatch.context() as patch:
+            patch.setattr(requests, "_START_S", 0.0)
+            assert_refused(scene, await scene.checkpoint(), "has not started its replicas yet")
+        asking = asyncio.ensure_future(scene.checkpoint())
+        await scene.settle()
+        async with scene:
+            assert (await asking)["ok"]
+
+    play(scenario)
+
+
+def test_a_plan_that_is_cancelled_is_named(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path) as scene:
+            assert "no diloco.sync_every_from_step" in (await scene.set({"diloco.sync_every_from_step": "off"}))["text"]
 
     play(scenario)
 
