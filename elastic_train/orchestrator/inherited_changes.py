@@ -42,7 +42,7 @@ def inherit(config: RunConfig, info: CheckpointInfo, flags: Collection[str]) -> 
     flags = {*flags, *([STEPS] if EPOCHS in flags else [])}
     history, notes = info.history.for_resume(config, flags), []
     if undone := [key for key in info.history.changes if key not in {*history.changes, *flags, *MOMENTUM_KEYS}]:
-        notes.append(f"the config overrides what was changed in the resumed run: {settings_text(config, undone)}")
+        notes.append(f"the config overrides a change of the resumed run: {settings_text(config, undone)}")
     replicas = history.latest(REPLICAS, config.orchestrator.replicas)
     if config.scheduler.kind == "ssh" and replicas != config.orchestrator.replicas:
         # Its default follows the number of replicas, but a host has no more GPUs than before.
@@ -62,9 +62,10 @@ def inherit(config: RunConfig, info: CheckpointInfo, flags: Collection[str]) -> 
         del settings[REPLICAS]
         batch = config.orchestrator.replicas
         notes.append(f"as in the resumed run, the batch of {batch} replicas is trained by {replicas}")
-    if REPLICAS in settings and not config.orchestrator.max_replicas:
-        # A fault may name a replica that was removed.
-        possible = tuple(text for text in config.faults.at if FaultSpec.parse(text).replica < replicas)
+    impossible = [text for text in config.faults.at if FaultSpec.parse(text).replica >= replicas]
+    if impossible and REPLICAS in settings and not config.orchestrator.max_replicas and "faults.at" not in flags:
+        notes.append(f"faults.at: {', '.join(impossible)} will not happen, as the run has shrunk to {replicas}")
+        possible = tuple(text for text in config.faults.at if text not in impossible)
         config = replace(config, faults=replace(config.faults, at=possible))
     try:
         changed = check_settings(config, settings)

@@ -145,7 +145,8 @@ class Moves:
         if (has_hosts := granted is not None) and self._has_peer(slot):
             slot.start_successor()
             return
-        is_late = slot.successor is None and now >= move.leaves_at
+        # A successor has come in time, however long it takes to start. But it must not keep a peer from hosts.
+        is_late = now >= move.leaves_at and (slot.successor is None or self._any_lacks_hosts())
         is_due = slot.successor.is_prepared if slot.successor is not None else has_hosts or is_late
         if is_due and (self._may_leave(slot) or (move.reason is _Reason.DRAIN and is_late)):
             if self._run.scheduler.is_local:
@@ -161,7 +162,10 @@ class Moves:
         """
         if move.reason is _Reason.HOST and not set(move.avoid).isdisjoint(granted.host_names):
             return True
-        return not self._may_leave(slot) and any(other.stays and not other.allocations for other in self._slots)
+        return not self._may_leave(slot) and self._any_lacks_hosts()
+
+    def _any_lacks_hosts(self) -> bool:
+        return any(slot.stays and not slot.allocations for slot in self._slots)
 
     def _move_of(self, slot: ReplicaSlot) -> _Move | None:
         move = self._moves.get(slot.slot)

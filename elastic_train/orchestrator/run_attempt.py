@@ -69,6 +69,7 @@ class StartBarrier:
         """Stop waiting for ``slot``, which was retired or removed."""
         self._ready.discard(slot)
         self._expected.discard(slot)
+        self._blocked.discard(slot)
         self._change.set()
 
     async def open_when_ready(self, timeout_s: float, min_slots: int) -> frozenset[int]:
@@ -85,7 +86,7 @@ class StartBarrier:
         while True:
             try:
                 async with asyncio.timeout(timeout_s) as limit:
-                    while not (self._expected and self._ready >= self._expected):
+                    while not self._is_complete(min_slots):
                         if self._must_restart_timeout:
                             self._must_restart_timeout = False
                             limit.reschedule(loop_time() + timeout_s)
@@ -95,10 +96,15 @@ class StartBarrier:
             except TimeoutError:
                 if len(self._ready) >= min_slots:
                     break
-                if not self._blocked & self._expected:
+                if not self._blocked:
                     raise
         self._opened.set()
         return frozenset(self._ready)
+
+    def _is_complete(self, min_slots: int) -> bool:
+        """A slot that ``scale`` has added is not expected before it has hosts, unless too few would start."""
+        needs_more = len(self._ready) < min_slots and bool(self._blocked)
+        return bool(self._expected) and self._ready >= self._expected and not needs_more
 
 
 class RunAttemptEnded(Exception):

@@ -400,6 +400,7 @@ class RunState:
         self.learning.on_split(t, event)
 
     def _on_run_finished(self, t: float, event: Record) -> None:
+        self.changes.moving.clear()
         self.status = event["status"]
         self.cause = event.get("cause", "")
         self.inner_step = event.get("inner_step", self.inner_step)

@@ -61,8 +61,8 @@ class FakeScheduler(Scheduler):
         self.knows_free_hosts = False
         """As a list of hosts does, and a batch system does not."""
         self.can_avoid = True
-        self.may_release = asyncio.Event()
-        self.may_release.set()
+        self.may_release_a = asyncio.Event()
+        self.may_release_a.set()
         self._has_changed = asyncio.Event()
 
     @property
@@ -95,7 +95,8 @@ class FakeScheduler(Scheduler):
 
     async def release(self, allocation: Allocation, *, failed: bool = False, within_s: float = 0.0) -> None:
         (host,) = allocation.host_names
-        await self.may_release.wait()
+        if host == "a":
+            await self.may_release_a.wait()
         assert self._used[host], f"{host} was given back twice"
         self._used[host] -= 1
         self.near_limit.discard(host)
@@ -212,6 +213,7 @@ class LiveScene(Scene):
 
     async def __aexit__(self, kind: object, *_: object) -> None:
         """End as the manager does, and check that no task has raised and that all hosts were given back."""
+        self.scheduler.may_release_a.set()
         with self._patches:
             ended = [task for task in (*self._background, *self.all.tasks) if task.done() and not task.cancelled()]
             await cancel_all(self._background)

@@ -140,7 +140,7 @@ class PiecewiseHeal:
     def may_end_in_this_step(self) -> bool:
         """Whether the last piece was asked for just now, and so has had no time to arrive before the step's sum."""
         fetch = self._fetch
-        if fetch is None or fetch.piece.stop < PARTS or fetch.backlog:
+        if fetch is None or fetch.piece.stop < PARTS or fetch.piece == _FROZEN_PIECE or fetch.backlog:
             return False
         return runtime.monotonic() < fetch.began + BEGIN_S
 

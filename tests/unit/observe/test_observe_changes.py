@@ -90,13 +90,14 @@ def test_status_lists_changes_and_requests_until_they_end(tmp_path: Path) -> Non
     assert on_live_view([refused])[0].splitlines()[0].endswith("warning: no room")
 
 
-@pytest.mark.parametrize("end", ["allocation_granted", "replica_removed", "replica_retired"])
+@pytest.mark.parametrize("end", ["allocation_granted", "replica_removed", "replica_retired", "run_finished"])
 def test_status_lists_a_move_until_the_replica_has_its_next_hosts(tmp_path: Path, end: str) -> None:
     asked = event(11.0, "successor_requested", 1, reason="drain")
     name_controller(folder_of(tmp_path, [*resized_events(upto=5.0), asked]), os.getpid())
     assert re.findall("not done yet: (.*)", on_console(tmp_path)) == ["the move of replica 1"]
     assert on_dashboard(tmp_path)["moving"] == [1]
-    assert "not done yet" not in on_console(folder_of(tmp_path, [event(12.0, end, 1, hosts=["b"], cause="signal")]))
+    folder_of(tmp_path, [event(12.0, end, 1, hosts=["b"], cause="signal", status="failed")])
+    assert ("not done yet" in on_console(tmp_path), on_dashboard(tmp_path)["moving"]) == (False, [])
 
 
 def test_a_change_of_a_later_release_is_shown_as_it_was_logged() -> None:

@@ -107,14 +107,18 @@ def test_a_flag_or_a_new_value_in_the_file_overrides_that_change_alone(run, in_f
     resumed = run("b", "--resume", "a", *flags)
     assert (resumed.config.diloco.sync_every, resumed.config.diloco.grace_s) == (interval, 2.0)
     assert resumed.notes == ["as changed in the resumed run: diloco.grace_s = 2.0; a flag overrides that"]
-    undone = "the config overrides what was changed in the resumed run: diloco.sync_every = 20"
+    undone = "the config overrides a change of the resumed run: diloco.sync_every = 20"
     assert [note for note in resumed.loaded.notes if "config overrides" in note] == [undone] * (in_file == 20)
 
 
-def test_a_run_that_has_shrunk_is_resumed_without_the_faults_of_removed_replicas(start, run) -> None:
+def test_a_run_that_has_shrunk_is_resumed_without_the_faults_of_removed_replicas(start, run, call) -> None:
     flags = ("--orchestrator.replicas", "4", "--faults.at", '["3.0@50:kill", "1.0@500:kill"]')
     run("a", *flags).save(100, {REPLICAS: 2})
-    assert list(start("run", "--run_dir", "b", "--resume", "a").config.faults.at) == ["1.0@500:kill"]
+    resumed = start("run", "--run_dir", "b", "--resume", "a")
+    assert list(resumed.config.faults.at) == ["1.0@500:kill"]
+    assert "faults.at: 3.0@50:kill will not happen, as the run has shrunk to 2" in resumed.loaded.notes
+    code, _, error = call("run", "--run_dir", "c", "--resume", "a", "--faults.at", '["3.0@500:kill"]')
+    assert (code, "targets replica 3" in error) == (2, True)
 
 
 def test_a_job_can_resume_a_named_checkpoint_beyond_the_steps_of_its_file(run, call) -> None:

@@ -33,7 +33,7 @@ def request_drain(folder: Path, replica: int, state: ReplicaState) -> tuple[dict
     manager = OrchestrationManager(context, "run")
     for slot in manager._slots:
         slot.lifecycle = ReplicaLifecycle(state)
-        slot._hosts.use(Allocation(name="replica", hosts=(Host(name="localhost", mesh=None, address="127.0.0.1"),)))
+        slot._hosts._use(Allocation(name="replica", hosts=(Host(name="localhost", mesh=None, address="127.0.0.1"),)))
 
     async def answer() -> dict[str, Any]:
         try:

@@ -72,7 +72,7 @@ def test_a_successor_waits_for_the_old_hosts_release_only_if_ranks_may_live_ther
             await scene.drain(0)
             await until_asked_to_leave(scene, "a")
             scene.on("a").confirms_end = is_confirmed
-            scene.scheduler.may_release.clear()
+            scene.scheduler.may_release_a.clear()
             scene.end_training(0)
             await until(lambda: "close" in scene.on("a").calls)
             await (scene.until_on(0, "c") if is_confirmed else scene.settle())
@@ -81,10 +81,12 @@ def test_a_successor_waits_for_the_old_hosts_release_only_if_ranks_may_live_ther
                 # The end of the run waits for it.
                 await scene.all.close()
                 ending = asyncio.ensure_future(scene.slots[0].shut_down(0.0))
-                scene.scheduler.may_release.set()
+                await until(lambda: "c" not in scene.scheduler.used)
+                await scene.settle()
+                assert not ending.done()
+                scene.scheduler.may_release_a.set()
                 await ending
                 assert scene.scheduler.used == {"b"}
-            scene.scheduler.may_release.set()
 
     play(scenario)
 
@@ -464,6 +466,21 @@ def test_the_last_holder_leaves_its_successors_hosts_to_the_peer_that_it_waits_f
             scene.scheduler.add("c")
             await scene.until_on(1, "c")
             assert await draining(scene) == []
+
+    play(scenario)
+
+
+def test_a_drained_replica_leaves_after_the_timeout_if_its_peer_waits_for_hosts(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path, "abc") as scene:
+            await hold_successor(scene)
+            scene.scheduler.leaving.add("b")
+            scene.end_training(1, DEVICE_ERROR)
+            await until(lambda: scene.scheduler.waiting == ["replica_1"] and scene.host_of(1) is None)
+            scene.may_start.set()
+            assert await draining(scene) == []
+            scene.clock.advance(TIMEOUT_S)
+            assert await draining(scene) == [0]
 
     play(scenario)
 

@@ -72,3 +72,20 @@ def test_a_joiner_waits_until_a_replica_holds_the_state() -> None:
         await asyncio.wait_for(joiner, 10)
 
     play(scenario)
+
+
+@pytest.mark.parametrize("staying", [[], [0]])
+def test_too_few_replicas_wait_for_a_new_one_that_has_no_hosts_yet(staying: list[int]) -> None:
+    async def scenario() -> None:
+        barrier = StartBarrier(2)
+        barrier.mark_blocked(2)
+        for slot in {0, 1}.difference(staying):
+            barrier.remove(slot)
+        arriving = [asyncio.ensure_future(barrier.arrive(slot)) for slot in staying]
+        opening = asyncio.ensure_future(barrier.open_when_ready(0.001, min_slots=len(staying) + 1))
+        assert not (await asyncio.wait({opening}, timeout=0.05))[0]
+        barrier.add(2)
+        await asyncio.gather(barrier.arrive(2), *arriving)
+        assert await opening == {*staying, 2}
+
+    asyncio.run(scenario())

@@ -109,7 +109,7 @@ def test_a_url_with_a_newer_unrelated_run_is_refused_until_the_user_chooses(run)
 
     for command in (
         lambda: resume.find_checkpoint(CONFIG, URL),
-        lambda: _resolve_resume(CONFIG, URL),
+        lambda: _resolve_resume(CONFIG, URL, ()),
         lambda: _run_and_step(URL, None),
     ):
         with pytest.raises(EnvironmentProblem) as refused:
