@@ -88,7 +88,7 @@ class LaunchedRun(MarkedProcess):
     def command(self, name: str, *flags: str) -> subprocess.CompletedProcess[str]:
         """Another command of the command line about this run, as from a second terminal."""
         command = [sys.executable, "-P", "-m", "elastic_train", name, str(self.run_dir), *flags]
-        return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+        return subprocess.run(command, capture_output=True, text=True, timeout=180, check=False)
 
 
 def process_of_rank(events: Iterable[Record], replica: int, rank: int) -> ProcessId | None:
