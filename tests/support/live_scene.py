@@ -158,6 +158,11 @@ class PlayedReplica(FakeActorGroup):
         await (self._emit("failure_detected", **failure.fields()) if failure else self._emit("replica_ready"))
         return failure
 
+    async def close(self, grace_s: float) -> bool:
+        if (have_ended := await super().close(grace_s)) and self.incarnations:
+            self._scene.registry.report_ended(self.slot, self.incarnations[-1].number)
+        return have_ended
+
     async def _on_train(self, late: bool) -> None:
         incarnation = self.incarnations[-1]
         if incarnation.joining or late:

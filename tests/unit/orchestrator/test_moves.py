@@ -60,7 +60,7 @@ def test_a_drained_replica_trains_until_its_successor_is_ready(tmp_path: Path) -
             assert (successor.number, successor.is_successor, successor.joining) == (1, True, True)
             names = ("successor_requested", "successor_started", "drain_started", "failure_detected", "replica_ready")
             assert scene.story(0, *names)[1:] == list(zip(names, (0, 0, 0, 0, 1), strict=True))
-            assert (scene.on("a").calls[-1], scene.registry.changes, await draining(scene)) == ("close", [], [])
+            assert (scene.registry.ended, scene.registry.changes, await draining(scene)) == ({0: 0}, [], [])
 
     play(scenario)
 
