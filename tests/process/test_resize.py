@@ -4,7 +4,8 @@ from itertools import pairwise
 
 import pytest
 
-from scripts.check_samples import differences, figures, read_run
+from elastic_train.events import read_all
+from scripts.check_samples import differences, figures, read_run, sample_files
 from scripts.testbed.launched_run import LaunchedRun
 from tests.process.conftest import Launch
 from tests.process.resizing import (
@@ -31,6 +32,13 @@ FLAGS = [
 STREAMING = as_flags({"diloco.fragments": 2, "diloco.overlap_steps": 1, "orchestrator.procs_per_replica": 2})
 
 
+def last_readers_of_given_up_shards(run: LaunchedRun) -> set[int]:
+    """Return the replicas that have read furthest in the shards that replicas 3 to 5 have read."""
+    draws = [draw for file in sample_files(run.run_dir) for draw in read_all(file)]
+    last_readers = {draw["shard"]: draw["replica"] for draw in sorted(draws, key=lambda draw: draw["index"])}
+    return {last_readers[draw["shard"]] for draw in draws if draw["replica"] > 2}
+
+
 @pytest.mark.parametrize(
     ("flags", "fragments"),
     [
@@ -43,6 +51,9 @@ def test_diloco_goes_from_2_to_6_to_3_replicas_through_kills_and_a_new_interval(
 ) -> None:
     run = launch(CONFIG, *FLAGS, "--debug.min_step_s", "0.3", *flags)
     grow_and_shrink(run)
+    # A replica reads its least-read shards first. After a kill those are its own, for as many steps as it has missed.
+    while not last_readers_of_given_up_shards(run) <= {0, 1, 2}:
+        wait_for_joint_commit(run, last_seq(run), slots=range(3))
     sampled = stop_and_check(run)
 
     change = first_change(run, "diloco.sync_every")["inner_step"]
@@ -56,9 +67,7 @@ def test_diloco_goes_from_2_to_6_to_3_replicas_through_kills_and_a_new_interval(
         draws = [draw for draw in sampled.draws if draw["replica"] == replica]
         committed = sum(event["tokens"] for event in named(run, "sync_committed", "caught_up", replica=replica))
         assert committed == len(draws) * sampled.seq_len
-    last_readers = {draw["shard"]: draw["replica"] for draw in sorted(sampled.draws, key=lambda draw: draw["index"])}
-    given_up = {draw["shard"] for draw in sampled.draws if draw["replica"] > 2}
-    assert {last_readers[shard] for shard in given_up} >= {0, 1, 2}
+    assert last_readers_of_given_up_shards(run) == {0, 1, 2}
 
 
 def curve(figure: str, *runs: LaunchedRun) -> dict[int, float]:
