@@ -32,7 +32,7 @@ class HostChanges:
         return {"ok": True, "text": text, "hosts": self._host_states(), "waiting": self._waiting()}
 
     def _waiting(self) -> list[int]:
-        return [slot.slot for slot in self._slots if slot.stays and not slot.allocations]
+        return [slot.slot for slot in self._slots if slot.waits_for_hosts]
 
     async def _change(self, add: Sequence[str], remove: Sequence[str]) -> str:
         if self._ssh is None:

@@ -39,6 +39,8 @@ class _Move:
     """Monotonic time from which it leaves without a successor."""
     asks_again_at: float = math.inf
     """For hosts, after it has given some back."""
+    awaits_peer_until: float = math.inf
+    """While no other replica has hosts. Its successor may hold the only ones that they could get."""
 
 
 class Moves:
@@ -145,14 +147,25 @@ class Moves:
         if (has_hosts := granted is not None) and self._has_peer(slot):
             slot.start_successor()
             return
-        # A successor has come in time, however long it takes to start. But it must not keep a peer from hosts.
-        is_late = now >= move.leaves_at and (slot.successor is None or self._any_lacks_hosts())
-        is_due = slot.successor.is_prepared if slot.successor is not None else has_hosts or is_late
-        if is_due and (self._may_leave(slot) or (move.reason is _Reason.DRAIN and is_late)):
+        if self._is_due(slot, move, has_hosts=has_hosts):
             if self._run.scheduler.is_local:
                 # It comes back on the same host.
                 del self._moves[slot.slot]
             await slot.drain(self._run.config.orchestrator.drain_timeout_s)
+
+    def _is_due(self, slot: ReplicaSlot, move: _Move, *, has_hosts: bool) -> bool:
+        """Return whether a replica leaves now. ``has_hosts``: for a next incarnation that has not started."""
+        now = self._run.clock.monotonic()
+        if slot.successor is None:
+            is_late = now >= move.leaves_at
+            return (is_late and move.reason is _Reason.DRAIN) or ((has_hosts or is_late) and self._may_leave(slot))
+        # A successor has come in time, however long it takes to start.
+        if any(other.allocation is not None for other in self._others(slot)):
+            move.awaits_peer_until = math.inf
+        elif move.awaits_peer_until == math.inf:
+            move.awaits_peer_until = now + self._run.config.orchestrator.successor_timeout_s
+        gives_peers_up = now >= move.awaits_peer_until and self._can_restore()
+        return slot.successor.is_prepared and (self._may_leave(slot) or gives_peers_up)
 
     def _must_give_back(self, slot: ReplicaSlot, move: _Move, granted: Allocation) -> bool:
         """Return whether a successor's hosts are of no use to it.
@@ -162,10 +175,10 @@ class Moves:
         """
         if move.reason is _Reason.HOST and not set(move.avoid).isdisjoint(granted.host_names):
             return True
-        return not self._may_leave(slot) and self._any_lacks_hosts()
+        return not self._may_leave(slot) and any(other.waits_for_hosts for other in self._slots)
 
-    def _any_lacks_hosts(self) -> bool:
-        return any(slot.stays and not slot.allocations for slot in self._slots)
+    def _others(self, slot: ReplicaSlot) -> list[ReplicaSlot]:
+        return [other for other in self._slots if other is not slot and other.stays]
 
     def _move_of(self, slot: ReplicaSlot) -> _Move | None:
         move = self._moves.get(slot.slot)
@@ -186,10 +199,13 @@ class Moves:
         """The last holder of the state stays as a donor, while another replica can still fetch the state from it."""
         if self._has_peer(slot):
             return True
-        config = self._run.config
-        if not config.diloco.traits.is_resumable or not config.recovery.restores:
-            # The run could not go on from a checkpoint.
+        if not self._can_restore():
             return False
-        others = [other for other in self._slots if other is not slot and other.stays]
+        others = self._others(slot)
         has_hosts = any(other.allocation is not None for other in others)
         return not (others and (has_hosts or self._run.scheduler.may_have_hosts()))
+
+    def _can_restore(self) -> bool:
+        """Return whether the run could go on from the checkpoint that its last replica writes as it leaves."""
+        config = self._run.config
+        return config.diloco.traits.is_resumable and bool(config.recovery.restores)

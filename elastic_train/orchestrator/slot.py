@@ -122,6 +122,10 @@ class ReplicaSlot:
         return list(dict.fromkeys(one for one in (self.allocation, granted, started) if one is not None))
 
     @property
+    def waits_for_hosts(self) -> bool:
+        return self.stays and not self.allocations
+
+    @property
     def outer_step(self) -> int:
         """The outer step of the replica's state, as far as the controller knows."""
         return self._run_attempt.outer_step_of(self.slot)

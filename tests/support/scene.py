@@ -145,6 +145,8 @@ class FakeSlot:
     def allocations(self) -> list[Allocation]:
         return [] if self.allocation is None else [self.allocation]
 
+    waits_for_hosts = ReplicaSlot.waits_for_hosts
+
     async def drain(self, within_s: float) -> None:
         self.drain_requests.append(within_s)
         if self.slot not in self.run.run_attempt.holders:

@@ -470,17 +470,63 @@ def test_the_last_holder_leaves_its_successors_hosts_to_the_peer_that_it_waits_f
     play(scenario)
 
 
-def test_a_drained_replica_leaves_after_the_timeout_if_its_peer_waits_for_hosts(tmp_path: Path) -> None:
+@pytest.mark.parametrize("restores", [1, 0])
+@pytest.mark.parametrize("reason", ["drain", "host", "time_limit"])
+def test_the_last_holder_with_a_successor_waits_for_a_peers_hosts_until_the_timeout(tmp_path, reason, restores) -> None:
     async def scenario() -> None:
-        async with LiveScene(tmp_path, "abc") as scene:
-            await hold_successor(scene)
+        async with LiveScene(tmp_path, "abc", {"recovery.restores": restores}) as scene:
+            scene.may_start.clear()
+            if reason == "time_limit":
+                scene.scheduler.near_limit.add("a")
+            else:
+                await scene.drain(0, "a" if reason == "host" else None)
+            await until(lambda: scene.replicas[-1].calls == ["start"])
+            # The timeout counts from the peer's loss of its hosts.
+            scene.clock.advance(TIMEOUT_S)
             scene.scheduler.leaving.add("b")
             scene.end_training(1, DEVICE_ERROR)
             await until(lambda: scene.scheduler.waiting == ["replica_1"] and scene.host_of(1) is None)
             scene.may_start.set()
             assert await draining(scene) == []
             scene.clock.advance(TIMEOUT_S)
+            assert await draining(scene) == [0] * restores
+
+    play(scenario)
+
+
+def test_a_new_replica_in_the_queue_makes_no_two_drained_ones_leave_together(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path, "abcd") as scene:
+            scene.may_start.clear()
+            await scene.drain(0)
+            await scene.drain(1)
+            await until(lambda: len(scene.replicas) == 4)
+            await scene.scale(3)
+            await scene.settle()
+            scene.clock.advance(2 * TIMEOUT_S)
+            scene.may_start.set()
             assert await draining(scene) == [0]
+
+    play(scenario)
+
+
+def test_with_one_spare_host_the_second_drained_replica_stays_until_the_first_is_back(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path, "abc") as scene:
+            scene.may_start.clear()
+            await scene.drain(1)
+            await scene.drain(0)
+            await scene.settle()
+            scene.clock.advance(TIMEOUT_S)
+            assert await draining(scene) == [0]
+            scene.scheduler.leaving.add("a")
+            scene.end_training(0)
+            await until(lambda: scene.host_of(0) is None)
+            scene.may_start.set()
+            assert await draining(scene) == []
+            scene.scheduler.add("d")
+            await until_asked_to_leave(scene, "b")
+            assert scene.in_state(ReplicaState.RUNNING) == [0]
 
     play(scenario)
 
