@@ -232,11 +232,10 @@ class Restorer:
         barrier = StartBarrier(len(self._slots))
         # A new replica may wait in the scheduler's queue for hours. It can join later.
         awaited = [slot for slot in self._slots if slot.stays and (slot.has_trained or slot.allocation is not None)]
-        has_enough = len(awaited) >= self._run.config.lighthouse.min_replicas
         for slot in self._slots:
-            if not slot.stays or (has_enough and slot not in awaited):
+            if slot not in awaited:
                 barrier.remove(slot.slot)
-            elif slot.allocation is None:
+            if slot.stays and slot.allocation is None:
                 barrier.mark_blocked(slot.slot)
         self._run.run_attempt = RunAttempt(
             barrier=barrier,

@@ -428,3 +428,23 @@ def test_a_restore_waits_for_a_new_replicas_hosts_only_if_it_is_needed(tmp_path,
         assert arriving.done() != is_awaited
 
     play(scenario)
+
+
+def test_a_restore_waits_for_a_new_replicas_hosts_once_another_is_given_up(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        scene = RestoreScene(tmp_path)
+        scene.write_checkpoint(1)
+        scene.start_restorer()
+        first = await scene.begin()
+        scene.slots[1].has_trained = False
+        scene.fail_all()
+        await wait_until_ended(first)
+        barrier = scene.run.run_attempt.barrier
+        barrier.remove(0)
+        opening = asyncio.ensure_future(barrier.open_when_ready(0.0, min_slots=1))
+        await let_tasks_run()
+        assert not opening.done()
+        await barrier.arrive(1)
+        assert await opening == {1}
+
+    play(scenario)
