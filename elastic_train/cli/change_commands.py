@@ -60,8 +60,7 @@ def set_keys(run_dir: Path, weight: tuple[str, ...], no_wait: bool, **flags: str
     All replicas take them at their next sync. Checkpoints have them, so a resume does too. The value "off" takes
     diloco.grace_s or diloco.sync_every_from_step away.
 
-    It waits for that sync; Ctrl-C ends only the wait. Exit code 1: it was refused or not carried out, and nothing has
-    changed.
+    It waits for that sync; Ctrl-C ends only the wait. Exit code 1: it was refused or not carried out.
     """
     if wrong := next((text for text in weight if "=" not in text), None):
         raise click.UsageError(f"--weight {wrong}: write SOURCE=WEIGHT, such as --weight code=0.3")

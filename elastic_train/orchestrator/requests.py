@@ -21,7 +21,7 @@ from elastic_train.data.owners import uneven_notes
 from elastic_train.data.sources import reweighted
 from elastic_train.diloco.gradients.shares import BatchShape
 from elastic_train.events import Record
-from elastic_train.futures import from_storage
+from elastic_train.futures import from_storage, loop_time
 from elastic_train.orchestrator import control_events, visible_devices
 from elastic_train.orchestrator.control_socket import Reply, Request
 from elastic_train.orchestrator.requested_settings import requested_settings
@@ -36,8 +36,8 @@ logger = logging.getLogger(__name__)
 _POLL_S = 0.1
 _BUSY_S = 5.0
 """Pause before a checkpoint is asked for again, while the one before is still being written."""
-_START_S = 20.0
-"""How long a request right after the run's start waits for the registry. Its sender waits a little longer."""
+_REPLY_S = 25.0
+"""How long a request waits for the run's start and the data's size. It must not take effect after its sender's wait."""
 
 
 class _Outcome(NamedTuple):
@@ -66,15 +66,16 @@ class Requests:
 
     async def answer(self, request: Request) -> Reply:
         """Begin to carry a request out. The reply has the ``number`` of its events."""
+        deadline = loop_time() + _REPLY_S
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._slots.has_started.wait(), _START_S)
+            await asyncio.wait_for(self._slots.has_started.wait(), _REPLY_S)
         try:
             self._check_live()
             match request["op"]:
                 case "scale":
                     return self._scale(request["replicas"])
                 case "set":
-                    return await self._set(request["values"], request["weights"])
+                    return await self._set(request["values"], request["weights"], deadline)
                 case _:
                     return self._checkpoint()
         except (ConfigError, EnvironmentProblem) as refusal:
@@ -207,12 +208,18 @@ class Requests:
 
     # -- set ---------------------------------------------------------------------------------------------------------
 
-    async def _set(self, values: dict[str, str], weights: dict[str, str]) -> Reply:
+    async def _set(self, values: dict[str, str], weights: dict[str, str], deadline: float) -> Reply:
         run, changes = self._run, self._run.changes
         settings = requested_settings(changes.wanted, values, weights, self._run_state.inner_step)
         values = {key.replace("-", "_"): text for key, text in values.items()}
         if EPOCHS in settings:
-            steps = await self._count_steps(settings.pop(EPOCHS), settings)
+            try:
+                async with asyncio.timeout_at(deadline):
+                    steps = await self._count_steps(settings.pop(EPOCHS), settings)
+            except TimeoutError:
+                raise EnvironmentProblem(
+                    f"{EPOCHS} needs the size of the data, which was not found in time: ask again, or set {STEPS}"
+                ) from None
             self._check_live()
             others = {key: text for key, text in values.items() if key != EPOCHS}
             settings = requested_settings(

@@ -1,6 +1,7 @@
 """``scale``, ``set`` and ``checkpoint`` in the controller: each is refused at once, or ends once in the log."""
 
 import asyncio
+import threading
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -20,7 +21,7 @@ from elastic_train.orchestrator.scheduler.ssh import ProcessScheduler, SshSchedu
 from elastic_train.orchestrator.visible_devices import Accelerators
 from elastic_train.replica.incarnation import TrainResult
 from tests.support.live_scene import LiveScene
-from tests.support.scene import KILLED, play
+from tests.support.scene import END_S, KILLED, play
 from tests.support.waiting import until
 
 GRADIENTS = {"diloco.averaging": "gradients"}
@@ -423,11 +424,26 @@ def test_epochs_are_refused_if_the_run_stops_while_they_are_counted(tmp_path: Pa
     play(scenario)
 
 
+def test_epochs_that_are_not_counted_while_their_sender_waits_are_refused(tmp_path: Path, monkeypatch) -> None:
+    has_replied = threading.Event()
+    monkeypatch.setattr(requests, "source_sizes", lambda *_: has_replied.wait(END_S) and [10**9])
+    monkeypatch.setattr(requests, "_REPLY_S", 0.01)
+
+    async def scenario() -> None:
+        async with LiveScene(tmp_path) as scene:
+            reply = await scene.set({"training.epochs": "1"})
+            has_replied.set()
+            await scene.settle()
+            assert_refused(scene, reply, "was not found in time: ask again, or set training.steps")
+
+    play(scenario)
+
+
 def test_a_request_right_after_the_runs_start_waits_for_its_replicas(tmp_path: Path, monkeypatch) -> None:
     async def scenario() -> None:
         scene = LiveScene(tmp_path)
         with monkeypatch.context() as patch:
-            patch.setattr(requests, "_START_S", 0.0)
+            patch.setattr(requests, "_REPLY_S", 0.0)
             assert_refused(scene, await scene.checkpoint(), "has not started its replicas yet")
         asking = asyncio.ensure_future(scene.checkpoint())
         await scene.settle()
