@@ -35,6 +35,14 @@ def test_readers_begin_with_the_strides_of_every_release(shards, ranks, replicas
     assert settled_at(owners, range(replicas)) is owners
 
 
+def test_a_replica_that_a_small_source_has_no_room_for_keeps_no_shard_of_another_unread():
+    owners = settled_at(ShardOwners.dealt([64, 3], 1, [0, 3]), range(4))
+
+    assert [owners.has_data(slot) for slot in range(4)] == [True, True, False, True]
+    assert sorted(shard for slot in (0, 1, 3) for shard in owners.read_by(slot, 0)) == list(range(64))
+    assert settled_at(owners, [0, 1, 2]).has_data(2)
+
+
 class Run:
     """What the replicas have read since their last commit, kept apart from what ``ShardOwners`` believes."""
 
@@ -101,7 +109,9 @@ def test_no_shard_moves_with_uncommitted_reads_and_the_shares_become_equal(shard
     for _ in range(2 if overlapping else 1):
         run.commit(set(run.views), overlapping)
         run.check()
-    readers = readers_of(sorted(run.slots), ranks)
+    assert set(run.owners.slots) <= run.slots
+    assert len(run.owners.slots) >= min(len(run.slots), min(shards) // ranks)
+    readers = readers_of(run.owners.slots, ranks)
     for source, count in enumerate(shards):
         sizes = [len(run.owners.read_by(reader, source)) for reader in readers]
         assert (sum(sizes), max(sizes) - min(sizes) <= 1) == (count, True)
