@@ -367,6 +367,11 @@ def test_before_a_jobs_time_limit_its_successor_starts_while_it_still_trains(
     # The last quarter of so short a job is too little for a start on a busy machine.
     for job in old_jobs:
         slurm.slurm("scontrol", "update", f"JobId={job}", "TimeLimit=20")
+    # Their successors must not come near their own limit meanwhile.
+    for replica in (0, 1):
+        run.wait_for_event("successor_started", CHANGE_S, lambda event, replica=replica: event["replica"] == replica)
+        for job in set(slurm.slurm("squeue", "--noheader", "--format=%i").split()).difference(old_jobs):
+            slurm.slurm("scontrol", "update", f"JobId={job}", "TimeLimit=20")
     for replica in (0, 1):
         check_successor_came_first(run, replica, "time_limit")
     wait_for_joint_commit(run, last_seq(run))
