@@ -72,7 +72,7 @@ class ShardOwners:
         """
         if not slots or (self.slots == tuple(slots) and self._is_even):
             return self
-        after, by_source = replace(self, slots=self._with_quota(slots)), []
+        after, by_source = replace(self, slots=self.with_quota(slots)), []
         living, settled, reading = {*slots, *leaving}, set(settled), set(reading)
         for source, owned in enumerate(self._owned):
             quotas, counts, free = after._quotas[source], dict[int, int](), list[int]()
@@ -94,8 +94,8 @@ class ShardOwners:
             by_source.append(tuple(heirs.get(shard, reader) for shard, reader in enumerate(self.readers[source])))
         return replace(after, readers=tuple(by_source))
 
-    def _with_quota(self, slots: Sequence[int]) -> tuple[int, ...]:
-        """A replica trains only with shards of every source. One that the smallest has no room for gets none at all."""
+    def with_quota(self, slots: Sequence[int]) -> tuple[int, ...]:
+        """Return those slots that the smallest source has room for. A replica trains only with shards of each."""
         room = max(len(self.slots), min(map(len, self.readers)) // self.ranks)
         chosen = set(sorted(slots, key=lambda slot: slot not in self.slots)[:room])
         return tuple(slot for slot in slots if slot in chosen)

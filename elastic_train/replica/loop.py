@@ -252,7 +252,8 @@ class TrainingLoop:
         live, dataloader = self.context.live, self.state.dataloader
         live.listeners.append(lambda: dataloader.set_weights(training_sources(live.config)))
         dataloader.set_weights(training_sources(live.config))
-        if (slots := tuple(live.data_slots(live.schedule.first_step))) and slots != dataloader.owners.slots:
+        slots = dataloader.owners.with_quota(live.data_slots(live.schedule.first_step))
+        if slots and slots != dataloader.owners.slots:
             dataloader.deal(slots)
 
     def _load_first_state(self) -> OuterContent | None:

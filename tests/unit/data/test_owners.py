@@ -41,6 +41,8 @@ def test_a_replica_that_a_small_source_has_no_room_for_keeps_no_shard_of_another
     assert [owners.has_data(slot) for slot in range(4)] == [True, True, False, True]
     assert sorted(shard for slot in (0, 1, 3) for shard in owners.read_by(slot, 0)) == list(range(64))
     assert settled_at(owners, [0, 1, 2]).has_data(2)
+    # As after a restore, which deals anew.
+    assert ShardOwners.dealt([64, 3], 1, [0, 1]).with_quota(range(4)) == (0, 1, 2)
 
 
 class Run:
