@@ -111,13 +111,17 @@ class Moves:
             slot, _Reason.DRAIN if host is None else _Reason.HOST, [host] if host else slot.allocation.host_names
         )
         if slot.host_request is None and slot.successor is None:
-            await self._carry_on(slot)
-            return f"replica {slot.slot} leaves at its next sync, and is then started again"
-        timeout_s = self._run.config.orchestrator.successor_timeout_s
-        return (
-            f"replica {slot.slot} trains on until its successor is ready on other hosts. If none come within "
-            f"{timeout_s:g} s, it leaves at its next sync, and is then started again"
-        )
+            await (self._leave(slot) if host is None else self._carry_on(slot))
+            text = f"replica {slot.slot} leaves at its next sync, and is then started again"
+        else:
+            timeout_s = self._run.config.orchestrator.successor_timeout_s
+            text = (
+                f"replica {slot.slot} trains on until its successor is ready on other hosts. If none come within "
+                f"{timeout_s:g} s, it leaves at its next sync, and is then started again"
+            )
+        if slot.state is ReplicaState.RUNNING and not self._may_leave(slot):
+            text += ". But no other replica has the run's state now, so it waits for one"
+        return text
 
     def _begin(self, slot: ReplicaSlot, reason: _Reason, avoid: Collection[str]) -> None:
         run, timeout_s = self._run, self._run.config.orchestrator.successor_timeout_s
@@ -148,24 +152,26 @@ class Moves:
             slot.start_successor()
             return
         if self._is_due(slot, move, has_hosts=has_hosts):
-            if self._run.scheduler.is_local:
-                # It comes back on the same host.
-                del self._moves[slot.slot]
-            await slot.drain(self._run.config.orchestrator.drain_timeout_s)
+            await self._leave(slot)
+
+    async def _leave(self, slot: ReplicaSlot) -> None:
+        if self._run.scheduler.is_local:
+            # It comes back on the same host.
+            del self._moves[slot.slot]
+        await slot.drain(self._run.config.orchestrator.drain_timeout_s)
 
     def _is_due(self, slot: ReplicaSlot, move: _Move, *, has_hosts: bool) -> bool:
         """Return whether a replica leaves now. ``has_hosts``: for a next incarnation that has not started."""
-        now = self._run.clock.monotonic()
-        if slot.successor is None:
-            is_late = now >= move.leaves_at
-            return (is_late and move.reason is _Reason.DRAIN) or ((has_hosts or is_late) and self._may_leave(slot))
-        # A successor has come in time, however long it takes to start.
+        now, is_drain = self._run.clock.monotonic(), move.reason is _Reason.DRAIN
         if any(other.allocation is not None for other in self._others(slot)):
             move.awaits_peer_until = math.inf
         elif move.awaits_peer_until == math.inf:
             move.awaits_peer_until = now + self._run.config.orchestrator.successor_timeout_s
-        gives_peers_up = now >= move.awaits_peer_until and self._can_restore()
-        return slot.successor.is_prepared and (self._may_leave(slot) or gives_peers_up)
+        # A successor has come in time, however long it takes to start.
+        is_ready = slot.successor.is_prepared if slot.successor is not None else has_hosts or now >= move.leaves_at
+        # The last holder that has nowhere to go leaves only if a user has named it.
+        may_give_peers_up = is_drain or (slot.successor is not None and self._can_restore())
+        return is_ready and (self._may_leave(slot) or (may_give_peers_up and now >= move.awaits_peer_until))
 
     def _must_give_back(self, slot: ReplicaSlot, move: _Move, granted: Allocation) -> bool:
         """Return whether a successor's hosts are of no use to it.

@@ -408,17 +408,17 @@ def test_two_replicas_that_move_leave_one_after_the_other(tmp_path: Path, reason
     play(scenario)
 
 
-@pytest.mark.parametrize(("host", "late"), [(None, [0]), ("a", [])], ids=["replica", "host"])
-def test_the_last_holder_waits_for_a_peer_that_starts(tmp_path: Path, host: str | None, late: list[int]) -> None:
+@pytest.mark.parametrize("host", [None, "a"], ids=["replica", "host"])
+def test_the_last_holder_waits_for_a_peer_that_starts(tmp_path: Path, host: str | None) -> None:
     async def scenario() -> None:
         async with LiveScene(tmp_path) as scene:
             scene.may_start.clear()
             scene.end_training(1, KILLED)
             await scene.until_training(0)
-            await scene.drain(0, host)
+            assert (await scene.drain(0, host))["text"].endswith("has the run's state now, so it waits for one")
             assert (await draining(scene), scene.events("successor_started")) == ([], [])
             scene.clock.advance(TIMEOUT_S)
-            assert await draining(scene) == late
+            assert await draining(scene) == []
             scene.may_start.set()
             await until_asked_to_leave(scene, "a")
 
@@ -489,7 +489,37 @@ def test_the_last_holder_with_a_successor_waits_for_a_peers_hosts_until_the_time
             scene.may_start.set()
             assert await draining(scene) == []
             scene.clock.advance(TIMEOUT_S)
-            assert await draining(scene) == [0] * restores
+            assert await draining(scene) == ([0] if restores or reason == "drain" else [])
+
+    play(scenario)
+
+
+@pytest.mark.parametrize(("host", "late"), [(None, [0]), ("a", [])], ids=["replica", "host"])
+def test_the_last_holder_that_has_nowhere_to_go_leaves_only_if_it_is_named(tmp_path: Path, host, late) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path, "ab") as scene:
+            scene.scheduler.leaving.add("b")
+            scene.end_training(1, DEVICE_ERROR)
+            await until(lambda: scene.host_of(1) is None and scene.scheduler.waiting)
+            await scene.drain(0, host)
+            assert await draining(scene) == []
+            scene.clock.advance(TIMEOUT_S)
+            assert await draining(scene) == late
+
+    play(scenario)
+
+
+def test_a_replica_whose_hosts_are_late_does_not_leave_while_its_peer_hands_over(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path, "abc") as scene:
+            await scene.drain(0)
+            await scene.drain(1)
+            assert await draining(scene) == [0]
+            scene.clock.advance(2 * TIMEOUT_S)
+            assert await draining(scene) == [0]
+            scene.end_training(0)
+            await until_asked_to_leave(scene, "b")
+            assert scene.in_state(ReplicaState.RUNNING) == [0]
 
     play(scenario)
 
