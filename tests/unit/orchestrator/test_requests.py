@@ -69,7 +69,9 @@ def test_a_run_that_cannot_change_refuses(tmp_path: Path, request_, reason: str,
     play(scenario)
 
 
-def test_a_run_that_has_not_started_its_replicas_refuses(tmp_path: Path) -> None:
+def test_a_run_that_has_not_started_its_replicas_refuses(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(requests, "_REPLY_S", 0.0)
+
     async def scenario() -> None:
         scene = LiveScene(tmp_path)
         assert_refused(scene, await scene.scale(3), "try again in a moment")
