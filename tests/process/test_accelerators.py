@@ -127,10 +127,10 @@ CASES = {
 
 
 def marks_of(case: str) -> list[pytest.MarkDecorator]:
-    """`make test` runs the first case. CI adds one for each further vendor, way of averaging and engine."""
+    """`make test` runs the first case. CI adds one for each further vendor and way of averaging."""
     if case == next(iter(CASES)):
         return []
-    is_further = "pipeline" in case or "nccl2" in case
+    is_further = any(word in case for word in ("pipeline", "nccl2", "torchft's engine"))
     return [pytest.mark.slow, *[pytest.mark.extended] * is_further]
 
 

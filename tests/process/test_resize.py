@@ -74,6 +74,7 @@ def curve(figure: str, *runs: LaunchedRun) -> dict[int, float]:
     return {record["step"]: record[figure] for run in runs for record in run.metrics()}
 
 
+@pytest.mark.extended
 def test_averaged_gradients_go_from_2_to_6_to_3_replicas_with_the_losses_of_2(launch: Launch) -> None:
     # Six replicas have to split the two micro-batches.
     common = {"diloco.averaging": "gradients", "training.local_batch_size": 3, "lr_scheduler.total_steps": ENDLESS}

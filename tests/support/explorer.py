@@ -8,9 +8,8 @@ from typing import Any
 
 import pytest
 
-SEEDS_OF_MAKE_TEST = range(500)
 SEEDS_OF_CI = range(2000)
-"""About one minute on a fast core, and about four."""
+"""About four minutes on a fast core. Each run of CI plays the first half, and the others come in turn."""
 
 
 @pytest.fixture(scope="module")

@@ -12,7 +12,9 @@ from scripts.explore.schedule import Kind
 from scripts.explore.search import search
 from scripts.explore.world import World
 from scripts.testbed.launched_run import ROOT
-from tests.support.explorer import SEEDS_OF_CI, SEEDS_OF_MAKE_TEST
+from tests.support.explorer import SEEDS_OF_CI
+
+SLOW = [pytest.mark.slow, pytest.mark.timeout(3600)]
 
 
 def explore(*flags, **environment):
@@ -34,12 +36,11 @@ def interrupted_search():
 @pytest.mark.parametrize(
     "seeds",
     [
-        pytest.param(SEEDS_OF_MAKE_TEST, marks=pytest.mark.timeout(900)),
+        pytest.param(SEEDS_OF_CI[:250], marks=pytest.mark.timeout(900)),
         # CI plays these at the lowest priority, beside its other tests.
-        *(
-            pytest.param(SEEDS_OF_CI[start : start + 1000], marks=[pytest.mark.slow, pytest.mark.timeout(3600)])
-            for start in range(len(SEEDS_OF_MAKE_TEST), len(SEEDS_OF_CI), 1000)
-        ),
+        pytest.param(SEEDS_OF_CI[250:1000], marks=SLOW),
+        pytest.param(SEEDS_OF_CI[1000:1500], marks=[*SLOW, pytest.mark.extended]),
+        pytest.param(SEEDS_OF_CI[1500:], marks=[*SLOW, pytest.mark.extended]),
     ],
     ids=str,
 )
