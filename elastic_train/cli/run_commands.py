@@ -139,9 +139,10 @@ def inject(run_dir: Path, replica: int, rank: int, kind: str, point: str) -> int
 def drain(run_dir: Path, replica: int | None, host: str | None) -> int:
     """Drain a replica of the live run in RUN_DIR (outputs/latest): it leaves at a sync, and restarts.
 
-    Its successor first gets other hosts and its state, while it trains on. If none come within
-    orchestrator.successor_timeout_s, or the run is local, it leaves first. No step is lost, unless its next sync is
-    more than orchestrator.drain_timeout_s away: then it leaves at once. Exit code 1: it was refused.
+    Its successor first gets other hosts and, with DiLoCo, its state, while it trains on. If no hosts come within
+    orchestrator.successor_timeout_s, or the run is local or has no free ssh host, it leaves first. No step is lost,
+    unless its next sync is more than orchestrator.drain_timeout_s away: then it leaves at once. Exit code 1: it was
+    refused.
     """
     if (replica is None) == (host is None):
         raise click.UsageError("name either --replica or --host")

@@ -336,7 +336,7 @@ def changes(run_state: RunState, latest: int) -> list[str]:
     in_force = {key: index for index, change in enumerate(made) for key in change.settings}.values()
     lines = [change_message(change) for k, change in enumerate(made) if k >= len(made) - latest or k in in_force]
     if left_out := len(made) - len(lines):
-        lines.insert(0, f"earlier changes that no longer hold: {left_out} (`elastic-train status --json` has all)")
+        lines.insert(0, f"unlisted changes that no longer hold: {left_out} (`elastic-train status --json` has all)")
     return lines
 
 

@@ -109,7 +109,7 @@ def test_an_old_change_stays_listed_while_its_value_holds() -> None:
     first = {"optimizer.lr": 3e-4, "training.sources": [{"dataset": "a", "weight": 0.3}, {"dataset": "b"}]}
     log = [changed(k, k, 10 * k, 2, settings=first | {"diloco.sync_every": k}) for k in range(1, 5)]
     assert messages.changes(RunState.of(log), latest=1) == [
-        "earlier changes that no longer hold: 2 (`elastic-train status --json` has all)",
+        "unlisted changes that no longer hold: 2 (`elastic-train status --json` has all)",
         "changed at step 10: optimizer.lr = 0.0003, the weights a = 0.3, b = 1, diloco.sync_every = 1",
         "changed at step 40: diloco.sync_every = 4",
     ]
