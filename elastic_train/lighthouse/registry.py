@@ -71,7 +71,7 @@ class Registry:
         Args:
             clock: times leases and the ``window``.
             start: None: that of a new run.
-            window: None: the replicas wait for every living one.
+            window: None: the replicas wait for every living one, until a holder of the head reports a window.
             heartbeat_timeout_s: the Lighthouse's, if it gets heartbeats for the ``awaited`` replicas. None: it decides
                 by itself for which replicas it waits.
         """

@@ -277,6 +277,16 @@ class Replica:
         self.registry_client.close()
 
 
+class EndlessWindow(GraceWindow):
+    """Calls no replica late, whatever window the replicas report."""
+
+    def __init__(self) -> None:
+        super().__init__(None, min_replicas=1)
+
+    def late(self, *arguments: Any) -> set[int]:  # type: ignore[override]
+        return set()
+
+
 class World:
     """A run's replicas. Those of a cold start have entered it."""
 
@@ -294,7 +304,7 @@ class World:
         self._dead: set[int] = set()
         self.lighthouse = FakeLighthouse()
         start = RegistryStart(replicas=tuple(Member(slot, 0) for slot in range(replicas)))
-        self.registry = RegistryServer(HOST, 0, TOKEN, registry=Registry(start=start, window=window))
+        self.registry = RegistryServer(HOST, 0, TOKEN, registry=Registry(start=start, window=window or EndlessWindow()))
         self._pool = ThreadPoolExecutor(len(TOKENS))
         self.replicas: list[Replica] = []
         for _ in range(replicas):
@@ -333,7 +343,7 @@ class World:
         self.registry.close()
         members = tuple(replica.connections.settings.member for replica in self.replicas)
         start = RegistryStart(restarts=1, membership=membership, replicas=members)
-        self.registry = RegistryServer(HOST, port, TOKEN, registry=Registry(start=start))
+        self.registry = RegistryServer(HOST, port, TOKEN, registry=Registry(start=start, window=EndlessWindow()))
 
     def each(self, act: Callable[[Replica], T], among: Sequence[Replica] | None = None) -> list[T]:
         """Have replicas act at the same time; their results, or the first failure."""
