@@ -466,7 +466,8 @@ _SYNC = {
 
 _JOINER = {
     "prefetch_started": EventType(
-        "the joiner begins to fetch while it builds its model; again for each newer state",
+        "the joiner begins to fetch while it builds its model, or a successor while its predecessor trains; "
+        "again for each newer state",
         {"donors": "slots", "outer_step": ""},
         console=("while it builds its model",),
     ),

@@ -139,7 +139,7 @@ def inject(run_dir: Path, replica: int, rank: int, kind: str, point: str) -> int
 def drain(run_dir: Path, replica: int | None, host: str | None) -> int:
     """Drain a replica of the live run in RUN_DIR (outputs/latest): it leaves at a sync, and restarts.
 
-    Its successor first gets other hosts and, with DiLoCo, its state, while it trains on. If no hosts come within
+    Its successor first gets other hosts and its state, while it trains on. If no hosts come within
     orchestrator.successor_timeout_s, or the run is local or has no free ssh host, it leaves first. No step is lost,
     unless its next sync is more than orchestrator.drain_timeout_s away: then it leaves at once. Exit code 1: it was
     refused.

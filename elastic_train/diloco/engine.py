@@ -171,6 +171,14 @@ class OuterSync(ABC):
             RuntimeError: no quorum came within ``diloco.quorum_timeout_s``.
         """
 
+    def fetch_as_guest(self) -> None:
+        """Get a peer's state in a guest's slot (``gradients.guest``). Peers then wait for ``follow_as_guest``."""
+        return
+
+    def follow_as_guest(self, is_slot_free: Callable[[], bool]) -> None:
+        """Keep that state current until ``is_slot_free`` holds on rank 0. Peers then wait for ``join``."""
+        return
+
     @abstractmethod
     def join(self) -> Sync:
         """Join a run in progress: load a peer's state. The replica is a member from ``settled`` on, at the latest.
@@ -370,6 +378,9 @@ class SyncListener(Protocol):
 
     def note_once(self, topic: str, outer_step: int, text: str) -> None:
         """As ``note``, for what all replicas report. The log gets one note for a topic and an outer step."""
+
+    def on_prefetch_started(self, donors: Sequence[int], outer_step: int) -> None:
+        """Report that a guest begins to fetch from the slots ``donors``."""
 
     def on_heal_started(self, donors: Sequence[int], outer_step: int) -> None:
         """Report the start of a heal from the slots ``donors``."""

@@ -25,7 +25,7 @@ from elastic_train.config import RunConfig
 from elastic_train.lighthouse.gate import Gate, gate_tls
 from elastic_train.lighthouse.grace_window import GraceWindow
 from elastic_train.lighthouse.liveness import CALL_TIMEOUT, Heartbeats
-from elastic_train.lighthouse.members import Member, RegistryStart, ReplicaIds
+from elastic_train.lighthouse.members import Member, RegistryStart, ReplicaIds, is_guest
 from elastic_train.lighthouse.registry import Registry, RegistryServer
 from elastic_train.net.forwarding import LOOPBACK
 from elastic_train.net.tls import Tls
@@ -177,6 +177,8 @@ class LighthouseServices:
         def kill(replica_id: str) -> bool:
             member = self._ids.member(replica_id)
             if member is None or member.slot not in registry.membership.peers or registry.membership.is_dead(*member):
+                return False
+            if is_guest(member.slot):
                 return False
             on_request(member)
             return True

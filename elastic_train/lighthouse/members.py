@@ -27,12 +27,13 @@ TEXT_LIMIT = 1024
 """Characters of an address, a host's name or a replica's id."""
 
 # Without ``strict``, pydantic would take true, 1.0 and "1" for the number 1.
-Slot = Annotated[int, Field(strict=True, ge=0, lt=REPLICA_LIMIT)]
+Slot = Annotated[int, Field(strict=True, ge=0, lt=2 * REPLICA_LIMIT)]
+"""The upper half is for guests."""
 Count = Annotated[int, Field(strict=True, ge=0, lt=INT64)]
 StateHash = Annotated[int, Field(strict=True, ge=-INT64, lt=INT64)]
 Text = Annotated[str, Field(max_length=TEXT_LIMIT, pattern=r"^( |[^\p{C}\p{Z}])*$")]
 """Printable characters only, since it appears in logs and in the heads of requests."""
-_SlotKey = Annotated[int, Field(ge=0, lt=REPLICA_LIMIT)]
+_SlotKey = Annotated[int, Field(ge=0, lt=2 * REPLICA_LIMIT)]
 """Not strict, because the keys of a JSON object are strings."""
 _StepOrNone = Annotated[int, Field(strict=True, ge=-1, lt=INT64)]
 
@@ -42,6 +43,20 @@ class Member(NamedTuple):
 
     slot: Slot
     incarnation: Count
+
+
+def guest_slot(slot: int) -> int:
+    """Return the slot in which a successor follows averaged gradients, while its predecessor has its own."""
+    return slot + REPLICA_LIMIT
+
+
+def is_guest(slot: int) -> bool:
+    return slot >= REPLICA_LIMIT
+
+
+def own_slot(slot: int) -> int:
+    """Invert ``guest_slot``. Any other slot stays as it is."""
+    return slot % REPLICA_LIMIT
 
 
 def replica_name(slot: int) -> str:
@@ -206,7 +221,8 @@ class PeerEntry:
 class Membership:
     """The known state of all slots; immutable.
 
-    Incarnations of a slot follow one another, so the end of one holds for those before it too.
+    Incarnations of a slot follow one another, so the end of one holds for those before it too. A guest ends when its
+    incarnation registers in its own slot, or ends there. So the replicas wait for exactly one of the two.
     """
 
     peers: Mapping[_SlotKey, PeerEntry] = field(default_factory=dict)
@@ -235,7 +251,8 @@ class Membership:
         """Whether no process of that incarnation is left: it was seen to end, or a newer one has replaced it."""
         entry = self.peers.get(slot)
         newer = entry is not None and entry.incarnation > incarnation
-        return newer or self.ended.get(slot, -1) >= incarnation
+        is_former_guest = is_guest(slot) and _last_seen(own_slot(slot), self.peers, self.ended) >= incarnation
+        return newer or is_former_guest or self.ended.get(slot, -1) >= incarnation
 
     def merged(self, other: Membership) -> Membership:
         """Merge with ``other``, which wins where they differ. An incarnation that is dead in either stays dead."""
@@ -245,6 +262,10 @@ class Membership:
         for slot in other.ended:
             if slot in peers and peers[slot].incarnation <= ended[slot]:
                 del peers[slot]
+        for slot in {*other.peers, *other.ended}:
+            guest = guest_slot(own_slot(slot))
+            if guest in peers and _last_seen(own_slot(slot), peers, ended) >= peers[guest].incarnation:
+                ended[guest] = peers.pop(guest).incarnation
         run_changes = {**other.run_changes, **self.run_changes} if other.run_changes else self.run_changes
         return Membership(peers=peers, ended=ended, run_changes=run_changes, suspects=suspects)
 
@@ -374,6 +395,11 @@ class Changes:
     def to_json(self) -> dict[str, Any]:
         readiness = {slot: report.to_json() for slot, report in self.readiness.items()}
         return vars(self) | {"membership": self.membership.to_json(), "readiness": readiness}
+
+
+def _last_seen(slot: int, peers: Mapping[int, PeerEntry], ended: Mapping[int, int]) -> int:
+    """Return the newest incarnation that has registered or ended in a slot; -1: none."""
+    return peers[slot].incarnation if slot in peers else ended.get(slot, -1)
 
 
 def _newest(ours: Mapping[int, int], theirs: Mapping[int, int]) -> dict[int, int]:

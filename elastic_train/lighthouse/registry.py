@@ -39,6 +39,7 @@ from elastic_train.lighthouse.members import (
     Verdict,
     Vote,
     WaitReport,
+    own_slot,
     parse,
 )
 from elastic_train.lighthouse.registry_link_server import LinkListener
@@ -170,7 +171,7 @@ class Registry:
         """Return the replicas for which a quorum must wait. The Lighthouse's timeout is the last part of a window."""
         with self._lock:
             late = self._late(awaited := self._awaited(), self._heartbeat_timeout_s or 0.0)
-            return [member for member in awaited if member.slot not in late]
+            return [self._next_name(member) for member in awaited if member.slot not in late]
 
     def missing_from(self, proposal: Proposal) -> set[int]:
         """Return the slots without which a quorum should not go ahead. All its members get the same answer.
@@ -255,6 +256,12 @@ class Registry:
             if (is_expected or (with_askers and progress.at_sync)) and not progress.left:
                 awaited.add(member)
         return sorted(awaited)
+
+    def _next_name(self, member: Member) -> Member:
+        """Return the member as which a replica asks for its next quorum. A guest's heartbeat so expires in advance."""
+        own = Member(own_slot(member.slot), member.incarnation)
+        readiness = None if own == member else self.state.readiness.get(own.slot)
+        return own if readiness is not None and readiness.incarnation == own.incarnation else member
 
     def _late(self, awaited: Sequence[Member], ahead_s: float = 0.0) -> set[int]:
         slots, holders = {member.slot for member in awaited}, {member.slot for member in self._log.holders}

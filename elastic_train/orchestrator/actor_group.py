@@ -218,9 +218,13 @@ class ReplicaActorGroup:
 
     async def orphan_ranks_after_a_loss(self) -> None:
         """Watch an idle replica. Otherwise the orphans of one host would wait in vain for the other ranks to write."""
+        await self.wait_for_loss()
+        self.orphan_surviving_ranks()
+
+    async def wait_for_loss(self) -> None:
+        """Wait until one of the actors is lost."""
         with contextlib.suppress(ReplicaActorLost):
             await self._wait_for_all([handle.raise_when_lost() for handle in self._handles])
-        self.orphan_surviving_ranks()
 
     async def close_survivors(self) -> None:
         """End the ranks of the surviving actors after one actor was lost."""

@@ -111,6 +111,9 @@ class Moves:
             slot, _Reason.DRAIN if host is None else _Reason.HOST, [host] if host else slot.allocation.host_names
         )
         if slot.host_request is None and slot.successor is None:
+            if self._run.scheduler.is_local:
+                # It comes back on the same host.
+                del self._moves[slot.slot]
             await (self._leave(slot) if host is None else self._carry_on(slot))
             text = f"replica {slot.slot} leaves at its next sync, and is then started again"
         else:
@@ -151,22 +154,19 @@ class Moves:
         if (has_hosts := granted is not None) and self._has_peer(slot):
             slot.start_successor()
             return
+        if any(other.allocation is not None for other in self._others(slot)):
+            move.awaits_peer_until = math.inf
+        elif move.awaits_peer_until == math.inf:
+            move.awaits_peer_until = now + self._run.config.orchestrator.successor_timeout_s
         if self._is_due(slot, move, has_hosts=has_hosts):
             await self._leave(slot)
 
     async def _leave(self, slot: ReplicaSlot) -> None:
-        if self._run.scheduler.is_local:
-            # It comes back on the same host.
-            del self._moves[slot.slot]
         await slot.drain(self._run.config.orchestrator.drain_timeout_s)
 
     def _is_due(self, slot: ReplicaSlot, move: _Move, *, has_hosts: bool) -> bool:
         """Return whether a replica leaves now. ``has_hosts``: for a next incarnation that has not started."""
         now, is_drain = self._run.clock.monotonic(), move.reason is _Reason.DRAIN
-        if any(other.allocation is not None for other in self._others(slot)):
-            move.awaits_peer_until = math.inf
-        elif move.awaits_peer_until == math.inf:
-            move.awaits_peer_until = now + self._run.config.orchestrator.successor_timeout_s
         # A successor has come in time, however long it takes to start.
         is_ready = slot.successor.is_prepared if slot.successor is not None else has_hosts or now >= move.leaves_at
         # The last holder that has nowhere to go leaves only if a user has named it.

@@ -9,6 +9,7 @@ from collections.abc import Awaitable
 from functools import partial
 
 from elastic_train.event_types import SUPERVISOR
+from elastic_train.lighthouse.members import guest_slot
 from elastic_train.orchestrator import visible_devices
 from elastic_train.orchestrator.actor_group import EmitEvent, ReplicaActorGroup
 from elastic_train.orchestrator.actor_handle import ReplicaActorHandle, ReplicaActorLost
@@ -256,6 +257,10 @@ class SlotHosts:
         # The current incarnation may have live processes that are not in the log yet.
         if self._processes_incarnation == number:
             await self._report_end(self._processes_incarnation)
+
+    async def report_guest_end(self, number: int) -> None:
+        """Tell the replicas not to wait for successor ``number`` as a guest. It holds no commit, so it may live."""
+        await asyncio.to_thread(self._run.registry_client.report_ended, guest_slot(self.slot), number)
 
     async def _report_end(self, number: int) -> None:
         """Report to the registry that all incarnations up to ``number`` are dead."""

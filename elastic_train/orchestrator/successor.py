@@ -1,7 +1,8 @@
 """The next incarnation of a replica that moves. It gets its hosts, its model and a state while the old one trains.
 
-The registry takes a slot's newer incarnation as proof that the older ones are dead. So the successor does not register,
-and the controller reports nothing of it, until the old incarnation has ended. Even its failure waits for that.
+The registry takes a slot's newer incarnation as proof that the older ones are dead. So the successor does not register
+in its slot, and the controller reports nothing of it, until the old incarnation has ended. Even its failure waits for
+that. With averaged gradients it is a guest meanwhile (``diloco/gradients/guest.py``).
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from collections.abc import Collection
 from typing import Any
 
 from elastic_train.futures import cancel_all
-from elastic_train.orchestrator.actor_group import EmitEvent
+from elastic_train.orchestrator.actor_group import EmitEvent, ReplicaActorGroup
 from elastic_train.orchestrator.run_attempt import RunAttempt
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.scheduler import Allocation
@@ -54,7 +55,9 @@ class Successor:
         self._slot_emit = emit
         self._is_waiting = False
         self._has_taken_over = asyncio.Event()
-        self._starting = asyncio.ensure_future(self._start())
+        actor_group = hosts.ensure_actor_group(incarnation.number, self._emit)
+        self._starting = asyncio.ensure_future(self._start(actor_group))
+        self._watching = asyncio.ensure_future(self._end_guest_after_a_loss(actor_group))
 
     @property
     def is_prepared(self) -> bool:
@@ -68,11 +71,15 @@ class Successor:
 
     async def abandon(self) -> None:
         """Break the start off. Its actors stay, and may start another incarnation."""
-        await cancel_all([self._starting])
+        await cancel_all([self._starting, self._watching])
         self._has_taken_over.set()
 
-    async def _start(self) -> ReplicaFailure | None:
-        actor_group = self.hosts.ensure_actor_group(self.incarnation.number, self._emit)
+    async def _end_guest_after_a_loss(self, actor_group: ReplicaActorGroup) -> None:
+        """Its ReplicaActors report any other end. Peers would wait for it in every quorum."""
+        await actor_group.wait_for_loss()
+        await self.hosts.report_guest_end(self.incarnation.number)
+
+    async def _start(self, actor_group: ReplicaActorGroup) -> ReplicaFailure | None:
         if self.hosts.lacks_data and (failure := await self.hosts.prepare_data(self.incarnation)) is not None:
             return failure
         return await actor_group.start(self.incarnation)

@@ -63,6 +63,8 @@ class ReplicaActor(Actor):
         self._lease_watchdog = None if isolation_s is None else LeaseWatchdog(isolation_s, kill_host_processes)
         self._heartbeat_port: Port[int] | None = None
         self._starting: asyncio.Task[Any] | None = None
+        self._awaiting_slot: asyncio.Task[ReplicaFailure | None] | None = None
+        """The last phase of a successor's start, which ends in ``train``."""
 
     @cached_property
     def _archives(self) -> HostArchives:
@@ -130,7 +132,11 @@ class ReplicaActor(Actor):
         incarnation = self._supervisor.incarnation
         if incarnation is None or incarnation.number != number:
             return _REPLACED
-        return await self._run_start_phase(self._supervisor.build(port))
+        ready_at = await self._run_start_phase(self._supervisor.build(port))
+        if incarnation.is_successor and not isinstance(ready_at, ReplicaFailure):
+            # Peers wait for a guest between these calls, so the controller has no part in them.
+            self._starting = self._awaiting_slot = asyncio.ensure_future(self._supervisor.await_slot())
+        return ready_at
 
     @concurrent_endpoint
     async def list_compile_archives(self, discard: bool) -> dict[str, int]:
@@ -163,6 +169,7 @@ class ReplicaActor(Actor):
 
     async def _cancel_start(self) -> None:
         """Cancel a pending start. An abandoned start must not run beside the next one."""
+        self._awaiting_slot = None
         if self._starting is not None:
             self._starting.cancel()
             await asyncio.wait({self._starting})
@@ -171,8 +178,16 @@ class ReplicaActor(Actor):
     async def train(self, late: bool) -> TrainEnd | ReplicaFailure:
         """Train until the run ends or the replica drains. Unless they failed, the ranks still hold the state.
 
-        A replica that is ``late`` for the cold start first fetches a donor's state.
+        A replica that is ``late`` for the cold start first fetches a donor's state. For a successor this call says
+        that its predecessor has ended.
         """
+        if (awaiting := self._awaiting_slot) is not None:
+            assert self._supervisor.incarnation is not None
+            if self._supervisor.incarnation.host_index == 0:
+                await self._call_rank(0, lambda procs: procs.drain_actor(0).free_slot.call_one())
+            await asyncio.wait({awaiting})
+            if (failure := _REPLACED if awaiting.cancelled() else awaiting.result()) is not None:
+                return failure
         return await self._supervisor.train(late)
 
     @concurrent_endpoint

@@ -25,6 +25,8 @@ class DrainRequest:
         """Whether SIGTERM starts a drain. Only a replica that has begun to train can be drained."""
         self.warned = False
         """No Event: a second SIGTERM can interrupt the handler of the first, which then holds its lock."""
+        self.is_slot_free = False
+        """Of a successor: whether its predecessor has ended. That is the request to leave its guest's slot."""
 
     def request(self, within_s: float) -> None:
         """Request a drain at the next commit, within ``within_s``. A later request can only shorten the deadline."""

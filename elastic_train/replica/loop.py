@@ -21,7 +21,7 @@ from __future__ import annotations
 import logging
 import traceback
 from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from typing import NamedTuple, Protocol
 
 import torch
@@ -191,6 +191,17 @@ class TrainingLoop:
         self.context.heartbeat.record_progress(Phase.BUILD)
         self._trainer.warm_up()
         self._engine_builder.await_prefetch(self.context, lambda: self._drain_request.is_requested)
+        if self._engine_builder.begins_as_guest(self.context):
+            self._build_engine(restored=None)
+            with suppress(DrainNow):
+                self.engine.fetch_as_guest()
+        self.context.heartbeat.record_progress(Phase.IDLE)
+
+    def await_slot(self) -> None:
+        """On a successor that is a guest: keep its state current until its predecessor has ended."""
+        if self._engine is not None:
+            with suppress(DrainNow):
+                self._engine.follow_as_guest(lambda: self._drain_request.is_slot_free)
         self.context.heartbeat.record_progress(Phase.IDLE)
 
     def run(self, late: bool = False) -> TrainEnd:
@@ -208,7 +219,7 @@ class TrainingLoop:
         if context.incarnation.joining and not context.incarnation.is_successor:
             self.prepare_to_join()
         context.heartbeat.record_progress(Phase.BUILD)
-        if context.incarnation.joining:
+        if self._engine is None:
             self._build_engine(restored=None)
         gave_up = self._train_intervals(joins=context.incarnation.joining or late)
         self.has_stopped = True

@@ -21,6 +21,7 @@ from elastic_train.event_types import IMPORT_WAIT, PREEMPTED
 from elastic_train.events import EventWriter
 from elastic_train.futures import T, cancel_all, first_of, result
 from elastic_train.lighthouse.gate import gate_tls
+from elastic_train.lighthouse.members import guest_slot, is_guest
 from elastic_train.lighthouse.registry_client import RegistryMirror
 from elastic_train.lighthouse.tunnel import Tunnel
 from elastic_train.net.tls import tls_of
@@ -87,6 +88,8 @@ class RankSupervisor:
         self._aborting: set[asyncio.Task[None]] = set()
         """Keeps the tasks of ``_abort`` from being garbage-collected."""
         self._mesh_count = 0
+        self._lacks_slot = False
+        """Whether the incarnation is a successor that has not been told to train. Its predecessor may live."""
         self._warned: Incarnation | None = None
         """The incarnation of which a rank on this host got a preemption warning."""
         self._draining: Incarnation | None = None
@@ -126,6 +129,7 @@ class RankSupervisor:
             self._state_files.forget()
         self._heartbeats.forget()
         self.incarnation = incarnation = replace(incarnation, resources=self._open_resources(incarnation))
+        self._lacks_slot = incarnation.is_successor
         self._input_watch = self._input_watch or InputWatch(input_folders(incarnation.data), SystemClock())
         self._warnings = asyncio.Queue()
         self.detector = FailureDetector(incarnation, partial(self._input_watch.poll, self.events(incarnation)))
@@ -209,6 +213,11 @@ class RankSupervisor:
         replies = await self.call_all_ranks(lambda trainer: trainer.build.call_one(port))
         return replies if isinstance(replies, ReplicaFailure) else round(runtime.now(), 6)
 
+    async def await_slot(self) -> ReplicaFailure | None:
+        """Watch a successor's ranks in ``TrainerActor.await_slot``."""
+        replies = await self.call_all_ranks(lambda trainer: trainer.await_slot.call_one())
+        return replies if isinstance(replies, ReplicaFailure) else None
+
     async def make_standby(self, number: int) -> None:
         """Start the warm standby ``number``. Return when it is ready or gone."""
         incarnation = self.incarnation
@@ -237,7 +246,7 @@ class RankSupervisor:
 
     async def train(self, late: bool) -> TrainEnd | ReplicaFailure:
         """Train on all ranks, and watch for preemption warnings meanwhile."""
-        warnings = self._warnings
+        warnings, self._lacks_slot = self._warnings, False
         watching = asyncio.ensure_future(self._watch_for_warning(warnings))
         try:
             # All ranks return the same result, because the decision to leave is broadcast.
@@ -309,7 +318,7 @@ class RankSupervisor:
         if trainers is not self._trainers:
             # This host has killed them on request, as for a restore.
             return replace(failure, host=incarnation.host_name)
-        if failure.is_suspect and self._mirror is not None:
+        if failure.is_suspect and self._mirror is not None and not self._lacks_slot:
             # The survivors may deal its data anew before its ranks are gone.
             self._mirror.client.report_suspect(self._slot, incarnation.number)
         # Killed ranks may take seconds to free their memory. The controller logs the failure meanwhile.
@@ -358,7 +367,8 @@ class RankSupervisor:
     async def shut_down(self, stop_timeout_s: float) -> None:
         """Give the ranks ``stop_timeout_s`` to close, then kill all processes of this replica."""
         ending = asyncio.ensure_future(self._end_standbys())
-        if self._trainers is not None:
+        # A guest's ranks would not hear the request, and have nothing to close.
+        if self._trainers is not None and not self._lacks_slot:
             close = asyncio.ensure_future(result(self._trainers.close.call()))
             await asyncio.wait({close}, timeout=stop_timeout_s)
             close.cancel()
@@ -384,6 +394,8 @@ class RankSupervisor:
         async with self._ending:
             if incarnation is not self.incarnation:
                 return
+            # The end of a successor in its own slot would hold for its predecessor too.
+            slot = guest_slot(self._slot) if self._lacks_slot else self._slot
             try:
                 await self._end_now()
             except RuntimeError as error:
@@ -391,8 +403,9 @@ class RankSupervisor:
                 logger.error("incarnation %d has not ended: %s", incarnation.number, error)
                 return
         # Surviving replicas wait for this report. The controller sends it too, but only after all hosts have confirmed.
-        if incarnation.is_single_host and self._mirror is not None:
-            await asyncio.to_thread(self._mirror.client.report_ended, self._slot, incarnation.number)
+        # A guest holds no commit, so it does no harm if its ranks on other hosts outlive the report.
+        if (incarnation.is_single_host or is_guest(slot)) and self._mirror is not None:
+            await asyncio.to_thread(self._mirror.client.report_ended, slot, incarnation.number)
 
     async def _end_processes(self) -> None:
         """Kill the last incarnation's processes and wait for their end. Two incarnations must never share a slot."""

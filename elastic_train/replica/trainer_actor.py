@@ -105,6 +105,12 @@ class TrainerActor(Actor):
                 self._loop().prepare_to_join()
 
     @endpoint
+    def await_slot(self) -> None:
+        """On a successor, between ``build`` and ``train``: keep its state current, until ``DrainActor.free_slot``."""
+        with self._report_errors():
+            self._loop().await_slot()
+
+    @endpoint
     def train(self, late: bool) -> TrainEnd:
         """Train until the run ends or the replica drains."""
         from elastic_train.replica.orphan import OrphanGuard
@@ -274,7 +280,7 @@ class ProcessActor(Actor):
 
 
 class DrainActor(Actor):
-    """Passes the ReplicaActor's requests to the training loop: to drain, or to make a lost evaluation.
+    """Passes the ReplicaActor's requests to the training loop: to drain, to take over, or to evaluate.
 
     It is separate from ``ProcessActor``, because Monarch does not mix async and sync endpoints.
     """
@@ -283,6 +289,11 @@ class DrainActor(Actor):
     async def leave(self, within_s: float) -> None:
         """Request a drain at the next commit, within ``within_s`` at the latest. Call it on rank 0."""
         drain_request.current_request().request(within_s)
+
+    @concurrent_endpoint
+    async def free_slot(self) -> None:
+        """Tell a successor that its predecessor has ended. Call it on rank 0."""
+        drain_request.current_request().is_slot_free = True
 
     @concurrent_endpoint
     async def make_up(self, outer_step: int) -> None:

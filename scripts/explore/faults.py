@@ -52,6 +52,8 @@ class FaultInjector:
         self._passes = Counter[int]()
         self._ranks: dict[tuple[int, int], Rank] = {}
         """The newest, by slot and number."""
+        self._earlier_ranks: dict[tuple[int, int], Rank] = {}
+        """Those before them."""
         self._delays: dict[Rank, float] = {}
         """How long each is held up at its next point."""
         self.struck: list[Fault] = []
@@ -59,7 +61,9 @@ class FaultInjector:
         """When the last fault so far ends."""
 
     def on_rank(self, rank: Rank) -> None:
-        self._ranks[rank.incarnation.slot, rank.number] = rank
+        if (key := (rank.incarnation.slot, rank.number)) in self._ranks:
+            self._earlier_ranks[key] = self._ranks[key]
+        self._ranks[key] = rank
 
     def on_outer_step(self, outer_step: int) -> None:
         for index in [index for index in self._waiting if (self._faults[index].outer_step or 0) <= outer_step]:
@@ -105,7 +109,8 @@ class FaultInjector:
         self.struck.append(fault)
         self.over_at = max(self.over_at, KERNEL.now + fault.seconds)
         self._target.on_fault(fault)
-        if not self._strike_run(fault) and (rank := self._ranks.get((fault.slot, fault.rank))) is not None:
+        ranks = self._earlier_ranks if fault.hits_predecessor else self._ranks
+        if not self._strike_run(fault) and (rank := ranks.get((fault.slot, fault.rank))) is not None:
             self._strike_replica(fault, rank, self._target.promises.replica_of(rank))
         if index + 1 < len(self._faults) and self._faults[index + 1].outer_step is None:
             self._make_due(index + 1)

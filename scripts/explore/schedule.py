@@ -32,6 +32,8 @@ SHORT_TIMEOUTS = {
     "recovery.stop_timeout_s": "1",
 }
 """Most schedules have these, as a second of waiting costs about as much to simulate as a second of training."""
+_STEPS_OF_A_MOVE = 14
+"""That a run needs for a successor to start, to follow averaged gradients, and to train."""
 
 
 class Kind(StrEnum):
@@ -95,7 +97,7 @@ SYNC_POINTS = ("step", "quorum", "reduce", "vote", "voted", "answered", "commit"
 """The product's fault points, and the moments at which a vote is on its way, and at which its answer has come."""
 HEAL_POINTS = ("heal_started", "confirm", "heal_finished")
 """Two events, and the moment at which a state has arrived."""
-POINTS = (*SYNC_POINTS, *HEAL_POINTS, "fenced", "run_changed")
+POINTS = (*SYNC_POINTS, *HEAL_POINTS, "fenced", "run_changed", "prefetch_started")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -103,6 +105,8 @@ class Fault:
     kind: Kind
     slot: int = 0
     rank: int = 0
+    hits_predecessor: bool = False
+    """Whether it strikes the slot's incarnation before the newest, which trains on during a move."""
     seconds: float = 0.0
     """How long it lasts."""
     peers: tuple[int, ...] = ()
@@ -252,12 +256,14 @@ def draw(seed: int) -> Schedule:
     # The few schedules with the default timeouts keep all their faults.
     if seed % 3 == 2 and not settings.has_default_timeouts:
         # Longer, so that the run has time to carry the requests out.
-        more = 4 * (1 if settings.gradient_steps == settings.steps else settings.sync_every // settings.fragments)
         is_all = settings.gradient_steps == settings.steps
+        moves = is_all and settings.hosts > 0 and settings.replicas > 1 and seed % 2 == 0
+        more = _STEPS_OF_A_MOVE if moves else 4 * (1 if is_all else settings.sync_every // settings.fragments)
         settings = replace(
             settings, room=2, steps=settings.steps + more, gradient_steps=settings.gradient_steps + more * is_all
         )
-        faults = [*faults[: chance.choice((0, 2, len(faults)))], *_FaultDrawer(chance, settings).draw_requests()]
+        earlier, drawer = faults[: chance.choice((0, 2, len(faults)))], _FaultDrawer(chance, settings)
+        faults = [*drawer.draw_move()] if moves else [*earlier, *drawer.draw_requests()]
     return Schedule(seed, settings, tuple(faults))
 
 
@@ -369,6 +375,23 @@ class _FaultDrawer:
                 slot = watched if chance.random() < 0.5 else chance.choice(replicas)
                 more = chance.choice((*kinds, Kind.SLOW, Kind.KILL_LIGHTHOUSE))
                 yield self._fault(more, slot, point=point, watched=watched if point else 0)
+
+    def draw_move(self) -> Iterator[Fault]:
+        """Draw a drain, and faults while its successor is a guest or takes over. Another drain may be among them."""
+        chance = self._chance
+        kinds = [*(kind for kind in self._kinds if kind is not Kind.GARBAGE), Kind.DRAIN, Kind.KILL_LIGHTHOUSE]
+        moved = chance.choice(self._slots)
+        yield Fault(kind=Kind.DRAIN, slot=moved, outer_step=0, delay_s=self._settings.step_s)
+        point = chance.choice(("prefetch_started", *HEAL_POINTS, "", "", ""))
+        if not point:
+            # It only marks the time from which the next fault's delay counts.
+            yield Fault(kind=Kind.SLOW, slot=moved, point="prefetch_started", watched=moved)
+        for _ in range(chance.choice((1, 1, 2, 3))):
+            slot = moved if chance.random() < 0.7 else chance.choice(self._slots)
+            fault = self._fault(chance.choice(kinds), slot, hits_predecessor=slot == moved and chance.random() < 0.3)
+            delay_s = 0.0 if point else round(chance.random() * 6 * self._settings.step_s, 3)
+            yield replace(fault, point=point, watched=moved, delay_s=delay_s)
+            point = ""
 
     def _fault(self, kind: Kind, slot: int, **given: Any) -> Fault:
         chance = self._chance

@@ -108,17 +108,20 @@ def test_averaged_gradients_go_from_2_to_6_to_3_replicas_with_the_losses_of_2(la
 
 
 @pytest.mark.extended
-def test_with_averaged_gradients_a_drained_replica_trains_until_its_successor_has_a_model(launch: Launch) -> None:
+def test_with_averaged_gradients_a_drained_replica_trains_until_its_successor_has_the_state(launch: Launch) -> None:
     settings = {"scheduler.kind": "process", "diloco.averaging": "gradients", "training.local_batch_size": 2}
     run = launch(CONFIG, *FLAGS, *as_flags(settings), "--debug.min_step_s", "0.2")
     wait_for_joint_commit(run)
     assert run.command("drain", "--replica", "1").returncode == 0
-    run.wait_for_event("joined", CHANGE_S, lambda event: (event["replica"], event["incarnation"]) == (1, 1))
+    check_successor_came_first(run, 1, "drain")
     wait_for_joint_commit(run, last_seq(run))
     sampled = stop_and_check(run)
 
     (ready,), (left, *_) = named(run, "replica_ready", incarnation=1), named(run, "replica_left", replica=1)
     assert (ready["t"] < left["t"], left["incarnation"]) == (True, 0)
+    # Its state has the bits of its peer's, or the next quorum would have fenced it.
+    assert (len(named(run, "heal_finished")), named(run, "fenced", "sync_retried")) == (1, [])
+    assert not [note for note in named(run, "note") if "successor" in note["text"]]
     # Every step has had its whole batch.
     assert sampled.samples == sampled.outer_step * 2 * 2
 

@@ -148,15 +148,20 @@ class PlayedReplica(FakeActorGroup):
         self.slot, self.host = handle.slot, handle.host
         self._scene = scene
         self._emit = emit
+        self._lost = asyncio.Event()
 
     async def start(self, incarnation: Incarnation) -> Any:
         await super().start(incarnation)
         await self._scene.may_start.wait()
         failure = self._scene.start_failures.pop(self.host, None)
         if isinstance(failure, ReplicaActorLost):
+            self._lost.set()
             raise failure
         await (self._emit("failure_detected", **failure.fields()) if failure else self._emit("replica_ready"))
         return failure
+
+    async def wait_for_loss(self) -> None:
+        await self._lost.wait()
 
     async def close(self, grace_s: float) -> bool:
         if (have_ended := await super().close(grace_s)) and self.incarnations:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 import torch
 
 from elastic_train.diloco.common.peer_collectives import PeerGroup
-from elastic_train.diloco.common.quorum import Quorum, QuorumNumbering
+from elastic_train.diloco.common.quorum import Quorum, QuorumNumbering, name_replicas
 from elastic_train.diloco.common.reports import (
     Excess,
     MemberReport,
@@ -17,7 +17,7 @@ from elastic_train.diloco.common.reports import (
     excess,
 )
 from elastic_train.diloco.engine import IncompatibleReplica
-from elastic_train.lighthouse.members import CommitId
+from elastic_train.lighthouse.members import CommitId, own_slot
 
 
 @dataclass(kw_only=True)
@@ -115,12 +115,14 @@ def exchange_reports(
         if status is MemberStatus.FOREIGN
     ]
     if report.slot in foreign:
-        peers = sorted({peer.slot for peer in attempt.reports} - set(foreign))
+        peers = sorted({own_slot(peer.slot) for peer in attempt.reports if peer.slot not in foreign})
         raise IncompatibleReplica(
-            f"replica {report.slot} has another config or other parameter shapes than most of its peers "
+            f"{name_replicas([report.slot])} has another config or other parameter shapes than most of its peers "
             f"({peers}), or its device rounds otherwise "
             "or has another NCCL (compare `arithmetic` in the ranks' logs): start all replicas from one config"
         )
     if foreign:
-        raise RuntimeError(f"replicas {foreign} run another config or model and are kept out")
+        raise RuntimeError(
+            f"replicas {[own_slot(slot) for slot in foreign]} run another config or model and are kept out"
+        )
     return number

@@ -74,6 +74,10 @@ class HeldCommit:
         self.commit = commit
         self._report()
 
+    def rename(self, member: Member) -> None:
+        self.member = member
+        self._report()
+
     def _report(self) -> None:
         """Tell the registry what this replica holds, without waiting."""
         with self._lock:

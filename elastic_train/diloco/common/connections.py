@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
 
 from elastic_train import runtime
 from elastic_train.config import DilocoConfig
@@ -26,7 +27,16 @@ from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
 from elastic_train.diloco.revision import LiveConfig
 from elastic_train.event_types import LINK_WAIT
 from elastic_train.exchange.reconfigurable_group import Group
-from elastic_train.lighthouse.members import JoinStage, LinkReport, Member, RunChange, WaitReport, parse
+from elastic_train.lighthouse.members import (
+    JoinStage,
+    LinkReport,
+    Member,
+    RunChange,
+    WaitReport,
+    is_guest,
+    own_slot,
+    parse,
+)
 from elastic_train.peer_ckpt.client import PeerClient
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 
@@ -74,8 +84,9 @@ class Connections:
         self.frozen = frozen or FrozenParameters()
         self.numbering = QuorumNumbering(settings.quorums_before, lambda: held.registry.state.quorums_before)
         self.is_member = False
+        self._plans_as_guest = is_guest(settings.slot)
         self._hooks = hooks
-        registry, member, rank = held.registry, settings.member, replica_group.rank
+        registry, rank = held.registry, replica_group.rank
         self.peers = Peers(
             settings.slot,
             rank,
@@ -93,14 +104,14 @@ class Connections:
         )
         self._link_probe = LinkProbe(
             lambda slot: self.peers.reaches(slot, config.connect_timeout_s / 2),
-            lambda unreached: registry.report_links(LinkReport(member, rank, unreached)),
+            lambda unreached: registry.report_links(LinkReport(self.settings.member, rank, unreached)),
         )
         self.grace = GraceTimer(
             config.grace_s,
             request,
             self.peer_group,
             waits_elsewhere=lambda: self.committer.is_waiting or self._link_probe.is_in_first_round,
-            report=lambda *wait: registry.report_wait(WaitReport(member, rank, *wait)),
+            report=lambda *wait: registry.report_wait(WaitReport(self.settings.member, rank, *wait)),
         )
         live.listeners.append(lambda: self.grace.set_window(self.config.grace_s))
 
@@ -160,6 +171,23 @@ class Connections:
         for part in (self.endpoint, self.group_planner, self.grace, self._link_probe):
             part.close()
 
+    def plan_for_own_slot(self) -> None:
+        """As a guest whose predecessor has ended: have the next groups prepared for its own slot. Idempotent."""
+        if self._plans_as_guest:
+            self._plans_as_guest = False
+            self.group_planner = self.group_planner.renamed(self._own_member)
+
+    def take_own_slot(self) -> None:
+        """As a guest between two quorums: go on in its own slot. Peers that wait for the guest now wait for that."""
+        self.plan_for_own_slot()
+        member = self.peers.member = self._own_member
+        self.settings = replace(self.settings, slot=member.slot)
+        self.held.rename(member)
+        self.request.rename(member)
+        self.endpoint.rename(self.settings)
+        self._register()
+        self.group_planner.enter(JoinStage.ANNOUNCED if self.is_member else JoinStage.BUILDING)
+
     # -- a quorum ------------------------------------------------------------------------------------------------------
 
     def request_quorum(self, outer_step: int) -> None:
@@ -218,6 +246,10 @@ class Connections:
         ]
         live.take(changes, outer_step, min(Member(report.slot, report.incarnation) for report in participants))
 
+    @property
+    def _own_member(self) -> Member:
+        return Member(own_slot(self.settings.slot), self.settings.incarnation)
+
     def _register(self) -> None:
         self.endpoint.register_within(self.config.quorum_timeout_s, self._hooks.on_wait)
 
@@ -235,7 +267,7 @@ class Connections:
             rounds += 1
             # The first answer may rest on the reports of only some replicas.
             if rounds == 2:
-                self.sync_events.on_link_broken({slot: self.peers.host_of(slot) for slot in slots})
+                self.sync_events.on_link_broken({own_slot(slot): self.peers.host_of(slot) for slot in slots})
             self.sync_events.on_wait(LINK_WAIT, lambda: f"it has no link with {name_replicas(slots)}")  # noqa: B023
             self._hooks.on_quorum_wait()
             self._check_deadline(deadline, "the link to another replica did not return")

@@ -14,7 +14,7 @@ that lacks a replica which is late or silent.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from torch.distributed import TCPStore
@@ -150,9 +150,15 @@ class GroupPlanner:
 
     def await_group(self, replica_group: ReplicaGroup, timeout_s: float, on_wait: Callable[[], None]) -> None:
         """Wait until this joiner's group is connected, has failed, or is not planned. Every rank must call this."""
+        pause = runtime.Event()
+        for _ in self.poll_group(replica_group, timeout_s):
+            on_wait()
+            pause.wait(_POLL_S)
+
+    def poll_group(self, replica_group: ReplicaGroup, timeout_s: float) -> Iterator[bool]:
+        """As ``await_group``, but yield True in place of each wait."""
         self.enter(JoinStage.WAITING)
         began = planned_at = runtime.monotonic()
-        pause = runtime.Event()
         while True:
             now, readiness_by_slot = runtime.monotonic(), self._readiness_by_slot()
             with_joiners = likely_quorums(readiness_by_slot, ()).with_joiners
@@ -168,8 +174,14 @@ class GroupPlanner:
             waits = own_states == {PreparedState.CONNECTING} if own_states else is_expected
             if not replica_group.any(waits and now < began + timeout_s):
                 return
-            on_wait()
-            pause.wait(_POLL_S)
+            yield True
+
+    def renamed(self, member: Member) -> GroupPlanner:
+        """Close this planner, and return one for the same rank as another member. The group in use stays."""
+        self.close()
+        return GroupPlanner(
+            self._prepared, self._registry, member=member, rank=self._rank, host=self._host, is_enabled=self._is_enabled
+        )
 
     def close(self) -> None:
         """Close all prepared groups and stores. Idempotent."""

@@ -83,6 +83,13 @@ class PeerEndpoint:
                     raise RegistryUnreachable("the sync coordinator did not answer within diloco.quorum_timeout_s")
                 runtime.Event().wait(_RETRY_S)
 
+    def rename(self, settings: EngineSettings) -> None:
+        """Report the progress so far for another slot. It counts there from the next ``register_within`` on."""
+        self._settings, self._is_registered = settings, False
+        self._reported = self._progress = self._progress._replace(left=False)
+        if self._replica_group.rank == 0:
+            self._registry.report_progress(settings.slot, self._progress)
+
     def set_state(self, commit: CommitId | None, state_hash: int, *, tells_registry: bool = True) -> None:
         """Set the state that this replica has. Before the first call it has none.
 

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 from elastic_train import runtime
 from elastic_train.diloco.common.quorum import name_replicas
 from elastic_train.diloco.common.settings import TransferSettings
-from elastic_train.lighthouse.members import DonorOffer, DonorRequest, Member, Membership, ReplicaProgress
+from elastic_train.lighthouse.members import DonorOffer, DonorRequest, Member, Membership, ReplicaProgress, is_guest
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.peer_ckpt.client import Destination, Donor, Fetched, PeerClient, TransferFailed
 
@@ -48,14 +48,16 @@ class Peers:
         Args:
             host: where this rank runs: donors on the same host are preferred.
         """
-        self.slot = slot
+        self.member = Member(slot, incarnation)
         self._rank = rank
-        self._member = Member(slot, incarnation)
-        self._name = f"{slot}.{incarnation}"
         self._host = host
         self._registry = registry
         self._client = client
         self._transfers = transfers or TransferSettings()
+
+    @property
+    def slot(self) -> int:
+        return self.member.slot
 
     @property
     def progress(self) -> Mapping[int, ReplicaProgress]:
@@ -88,10 +90,10 @@ class Peers:
         return "" if entry is None else urlsplit(entry.addresses[0]).hostname or ""
 
     def reaches(self, slot: int, timeout_s: float) -> bool:
-        """Return whether the same rank of that slot answers, or the slot is vacant for good."""
+        """Return whether the same rank of that slot answers, or no replica is expected in that slot."""
         membership = self._registry.membership
         if (entry := membership.peers.get(slot)) is None:
-            return slot in membership.vacant
+            return slot in membership.vacant or is_guest(slot)
         return self._client.status(entry.addresses[self._rank], timeout_s=timeout_s) is not None
 
     def fetch_progress(self) -> Mapping[int, ReplicaProgress]:
@@ -189,7 +191,11 @@ class Peers:
     def release_donors(self) -> None:
         """Release the donors that the registry chose."""
         if self._rank == 0:
-            self._registry.release_donors(self._member)
+            self._registry.release_donors(self.member)
+
+    @property
+    def _name(self) -> str:
+        return f"{self.slot}.{self.member.incarnation}"
 
     def _locate(self, members: Sequence[Member]) -> list[Donor]:
         """Return the address of the same rank in each member that is still registered."""
@@ -206,7 +212,7 @@ class Peers:
         self, at_least: int, at_most: int | None, among: Collection[int] | None, avoid: Collection[Member], count: int
     ) -> DonorOffer | None:
         slots = None if among is None else tuple(among)
-        request = DonorRequest(self._member, self._host, at_least, at_most, count, slots, tuple(sorted(avoid)))
+        request = DonorRequest(self.member, self._host, at_least, at_most, count, slots, tuple(sorted(avoid)))
         return self._registry.request_donors(request)
 
 

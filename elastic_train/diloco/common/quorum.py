@@ -11,7 +11,7 @@ import json
 import logging
 import re
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any, NamedTuple
 
@@ -23,7 +23,7 @@ from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.exchange.store import connect_store
 from elastic_train.lighthouse.liveness import Heartbeats
-from elastic_train.lighthouse.members import Member, ReplicaIds, replica_name
+from elastic_train.lighthouse.members import Member, ReplicaIds, is_guest, own_slot, replica_name
 
 logger = logging.getLogger(__name__)
 
@@ -160,18 +160,22 @@ class QuorumRequest:
         """Have the Lighthouse count this replica from now on. Return False on rank 0 if it does not answer."""
         if self._rank != 0:
             return True
-        settings, own_id = self._settings, self._ids.of(self._settings.member)
+        settings = self._settings
         timeout = timedelta(seconds=settings.connect_timeout_s)
         try:
             self._client = self._client or LighthouseClient(settings.address, connect_timeout=timeout)
-            self._client.heartbeat(own_id, timeout)
+            self._client.heartbeat(self._own_id, timeout)
         except (RuntimeError, TimeoutError) as error:
             logger.debug("the Lighthouse does not answer: %s", error)
             runtime.Event().wait(_RETRY_S)
             return False
         if settings.sends_heartbeats:
-            self._heartbeats = Heartbeats(self._client, lambda: [own_id], _HEARTBEAT_S)
+            self._heartbeats = Heartbeats(self._client, lambda: [self._own_id], _HEARTBEAT_S)
         return True
+
+    def rename(self, member: Member) -> None:
+        """Send heartbeats and requests in another name. No request must be pending."""
+        self._settings = replace(self._settings, member=member)
 
     def close(self) -> None:
         """Stop the heartbeats, and give a pending request up. It cannot be taken back at the Lighthouse."""
@@ -212,6 +216,10 @@ class QuorumRequest:
         if (request := self._request) is not None:
             self._finish(request, QuorumFailed(reason))
         self._group.abort(reason)
+
+    @property
+    def _own_id(self) -> str:
+        return self._ids.of(self._settings.member)
 
     def _meet(self, request: runtime.Future[Quorum], number: int, outer_step: int, kept_group: int | None) -> None:
         try:
@@ -258,7 +266,7 @@ class QuorumRequest:
     def _ask_lighthouse(self, outer_step: int, kept_group: int | None) -> _Answer | None:
         try:
             formed = self._client.quorum(
-                replica_id=self._ids.of(self._settings.member),
+                replica_id=self._own_id,
                 timeout=_NEVER,
                 store_address=f"{self._store.host}:{self._store.port}",
                 step=outer_step,
@@ -364,7 +372,8 @@ class QuorumNumbering:
 
 def name_replicas(slots: Sequence[int]) -> str:
     """Return "replica 1" or "replicas 1, 2", for a message."""
-    return f"replica{'s' * (len(slots) > 1)} {', '.join(map(str, sorted(slots)))}" if slots else "a replica"
+    names = (f"{own_slot(slot)}'s successor" if is_guest(slot) else str(slot) for slot in sorted(slots))
+    return f"replica{'s' * (len(slots) > 1)} {', '.join(names)}" if slots else "a replica"
 
 
 def _forget_groups(store: TCPStore, key: int) -> None:

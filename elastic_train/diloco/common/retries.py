@@ -7,7 +7,7 @@ from collections.abc import Collection
 
 from elastic_train.diloco.common.connections import Connections
 from elastic_train.diloco.engine import LoopHooks, SyncFailed
-from elastic_train.lighthouse.members import Member
+from elastic_train.lighthouse.members import Member, is_guest
 
 
 class Retries:
@@ -47,7 +47,7 @@ class Retries:
     def _late(self) -> list[int]:
         """Return the slots for which a rank has given up. If one rank of a peer hangs, only the same rank here does."""
         texts = self._connections.replica_group.gather_texts(json.dumps(self._connections.grace.late))
-        return sorted({slot for text in texts for slot in json.loads(text)})
+        return sorted({slot for text in texts for slot in json.loads(text) if not is_guest(slot)})
 
     def _count(self, tolerated: int) -> bool:
         """Return whether the replica must give up."""

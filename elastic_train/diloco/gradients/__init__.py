@@ -9,5 +9,6 @@
 - ``commit_sums``: sums the commits between two that are logged
 - ``model_state``: a rank's parameters and moments, their hash, and their pieces
 - ``piecewise_heal``: a joiner fetches the state piece by piece, and keeps each piece current
+- ``guest``: a successor does so beside its predecessor, and then takes that one's slot
 - ``donor``: copies a piece when a joiner asks for it
 """

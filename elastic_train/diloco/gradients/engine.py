@@ -38,6 +38,7 @@ from elastic_train.diloco.engine import (
 from elastic_train.diloco.frozen import NO_SOUND_COPY
 from elastic_train.diloco.gradients.commit_sums import CommitSums
 from elastic_train.diloco.gradients.donor import PieceDonor
+from elastic_train.diloco.gradients.guest import Guest
 from elastic_train.diloco.gradients.hooks import StepHooks
 from elastic_train.diloco.gradients.model_state import WHOLE, ModelState
 from elastic_train.diloco.gradients.piecewise_heal import BEGIN_S, PiecewiseHeal
@@ -48,7 +49,7 @@ from elastic_train.diloco.int_record import float_bits, float_of
 from elastic_train.diloco.interval import Trained
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.diloco.updates.engine import ElasticEngine
-from elastic_train.lighthouse.members import CommitId, Member
+from elastic_train.lighthouse.members import CommitId, Member, is_guest, own_slot
 from elastic_train.tensors.hashes import combine, hash_text
 from elastic_train.tensors.shards import export_tensors
 
@@ -88,7 +89,6 @@ class GradientEngine(OuterSync):
         self._connections = connections
         self._replica_group = connections.replica_group
         self._sync_events = connections.sync_events
-        self._slot = connections.settings.slot
         schedule, shape = self._schedule, hooks.batch_shape()
         self._state = state
         self._hooks = hooks
@@ -101,6 +101,9 @@ class GradientEngine(OuterSync):
         self._heals = HealsInPlace(connections.sync_events, schedule.sync_every)
         self._donor = PieceDonor(state, self._make_header, connections.settings.transfers.idle_s, hooks.on_fault_point)
         connections.endpoint.server.make_snapshot = self._donor.make_snapshot
+
+        self._guest: Guest | None = None
+        """None unless this is a successor that follows its peers, and has not joined them yet."""
 
         self._outer_step = schedule.first
         self._pass_s = math.inf
@@ -153,9 +156,26 @@ class GradientEngine(OuterSync):
     def enter(self) -> None:
         self.settled()
 
-    def join(self) -> Sync:
+    def fetch_as_guest(self) -> None:
         self._connections.begin_join()
-        if (healed := self._heal()) is None:
+        self._stop_training()
+        self._guest = Guest(self._connections, PiecewiseHeal(self._connections, self._state, self._hooks))
+        self._follow_until(lambda guest: guest.heal.is_complete)
+
+    def follow_as_guest(self, is_slot_free: Callable[[], bool]) -> None:
+        if self._guest is not None:
+            self._guest.is_slot_free = is_slot_free
+            self._follow_until(lambda guest: self._quorum is None and guest.poll_slot())
+
+    def join(self) -> Sync:
+        guest, self._guest = self._guest, None
+        if is_guest(self._slot):
+            self._connections.take_own_slot()
+        if guest is None:
+            self._connections.begin_join()
+        else:
+            guest.heal.log_start()
+        if (healed := self._heal(None if guest is None else guest.heal)) is None:
             timeout_s = self._connections.settings.transfers.timeout_s
             raise NoPeerState(f"no peer delivered a state within {timeout_s:g} s, or the steps with its peers failed")
         return healed
@@ -227,6 +247,10 @@ class GradientEngine(OuterSync):
 
     def close(self) -> None:
         self._connections.close()
+
+    @property
+    def _slot(self) -> int:
+        return self._connections.settings.slot
 
     @property
     def _schedule(self) -> OuterSchedule:
@@ -389,7 +413,7 @@ class GradientEngine(OuterSync):
         return grad_norm
 
     def _count_commit(self, quorum: StandingQuorum, step: AveragedStep) -> None:
-        if not quorum.commits or step.ends_quorum:
+        if self._guest is None and (not quorum.commits or step.ends_quorum):
             self._connections.group_planner.on_commit(quorum.members, is_intact=True)
         if not quorum.commits:
             self._opener.add_trained(quorum.participants)
@@ -429,12 +453,12 @@ class GradientEngine(OuterSync):
             self._heals.give_up("heal_failed", NoPeerState, "this replica has missed a step, and no peer sent a state")
         return healed
 
-    def _heal(self) -> Sync | None:
+    def _heal(self, begun: PiecewiseHeal | None = None) -> Sync | None:
         """Drop the state, and follow the peers until this replica has theirs. Return None if that fails."""
         self._stop_training()
         self._connections.drop_state()
         try:
-            return self._load_from_peers(None)
+            return self._load_from_peers(None, begun)
         except SyncFailed:
             return None
 
@@ -458,30 +482,17 @@ class GradientEngine(OuterSync):
         self._runner.discard()
         self._commit_sums.restart(())
 
-    def _load_from_peers(self, kept: _KeptState | None) -> Sync | None:
+    def _load_from_peers(self, kept: _KeptState | None, begun: PiecewiseHeal | None = None) -> Sync | None:
         """Return None if no peer is ahead of the ``kept`` state any more. Raises SyncFailed."""
-        heal = PiecewiseHeal(self._connections, self._state, self._hooks)
+        heal = begun or PiecewiseHeal(self._connections, self._state, self._hooks)
         try:
             while not self._changes_to_diloco(heal.outer_step):
                 if heal.is_complete:
                     if self._connections.committer.confirm(heal.commit):
                         break
                     heal.restart(heal.commit)
-                self._hooks.on_wait()
-                if heal.check_overdue():
-                    raise SyncFailed("no piece of a peer's state came within peer_ckpt.timeout_s")
-                began = runtime.monotonic()
-                met = self._quorum or self._open_while_healing(heal, kept)
-                heal.deadline += runtime.monotonic() - began
-                if isinstance(met, StandingQuorum):
-                    if met.opening.is_participant:
-                        self._quorum = met
-                        return None
-                    self._follow_step(heal, met)
-                elif self._changes_to_diloco(met.commit.outer_step):
-                    heal.restart(met.commit)
-                else:
-                    self._fetch_from_stopped(heal, met)
+                if not self._follow_peers(heal, kept):
+                    return None
         finally:
             heal.cancel()
         if not self._changes_to_diloco(heal.outer_step):
@@ -492,6 +503,44 @@ class GradientEngine(OuterSync):
         elif self._replica_group.broadcast_bool(self._connections.peers.has_reached(diloco_from)):
             raise SyncFailed("no state of DiLoCo came within peer_ckpt.timeout_s")
         return healed
+
+    def _follow_until(self, is_done: Callable[[Guest], bool]) -> None:
+        """Follow the peers as a guest. If that fails, leave them: the successor then heals as any joiner does."""
+        guest = self._guest
+        assert guest is not None
+        stays = False
+        try:
+            while not (stays or self._changes_to_diloco(guest.heal.outer_step)):
+                if not (stays := is_done(guest)):
+                    self._follow_peers(guest.heal, None)
+        except SyncFailed as error:
+            self._sync_events.note(f"the successor of replica {own_slot(self._slot)} fetches its state later: {error}")
+        finally:
+            if not stays:
+                self._guest = None
+                guest.heal.cancel()
+                self._end_quorum(is_intact=False)
+                self._connections.leave()
+                self._runner.abandon()
+
+    def _follow_peers(self, heal: PiecewiseHeal, kept: _KeptState | None) -> bool:
+        """Follow one attempt, or a peer that has stopped. Return False if ``kept`` takes part in a quorum instead."""
+        self._hooks.on_wait()
+        if heal.check_overdue():
+            raise SyncFailed("no piece of a peer's state came within peer_ckpt.timeout_s")
+        began = runtime.monotonic()
+        met = self._quorum or self._open_while_healing(heal, kept)
+        heal.deadline += runtime.monotonic() - began
+        if isinstance(met, StandingQuorum):
+            if met.opening.is_participant:
+                self._quorum = met
+                return False
+            self._follow_step(heal, met)
+        elif self._changes_to_diloco(met.commit.outer_step):
+            heal.restart(met.commit)
+        else:
+            self._fetch_from_stopped(heal, met)
+        return True
 
     def _open_while_healing(self, heal: PiecewiseHeal, kept: _KeptState | None) -> StandingQuorum | StoppedPeer:
         if kept is None:
@@ -537,7 +586,8 @@ class GradientEngine(OuterSync):
             self._hooks.on_wait()
             heal.poll(_POLL_S)
         # A needless quorum costs less than another step that the peers train without this replica.
-        wants_quorum = heal.is_complete or heal.may_end_in_this_step or self._wants_quorum(quorum)
+        may_join = heal.is_complete or heal.may_end_in_this_step if self._guest is None else self._may_join(self._guest)
+        wants_quorum = may_join or self._wants_quorum(quorum)
         outcome = self._runner.finish(quorum, compares_states=False, wants_quorum=wants_quorum)
         if outcome.step is None:
             self._end_quorum(is_intact=False)
@@ -549,13 +599,20 @@ class GradientEngine(OuterSync):
         if outcome.step.ends_quorum:
             heal.poll(0.0)
 
+    def _may_join(self, guest: Guest) -> bool:
+        """Return whether a guest may take its own slot after this step. That may come true until the sum is there."""
+        while not (may_join := guest.poll_group()) and not self._replica_group.all(self._runner.mean.wait(_POLL_S)):
+            self._hooks.on_wait()
+        return may_join
+
     def _fetch_from_stopped(self, heal: PiecewiseHeal, peer: StoppedPeer) -> None:
         heal.follow(peer.commit, [peer.member])
+        is_idle = heal.is_complete
         while heal.is_fetching:
             self._hooks.on_wait()
             heal.poll(_RETRY_S)
         self._opener.members = []
-        if heal.has_failed:
+        if is_idle or heal.has_failed:
             runtime.Event().wait(_RETRY_S)
 
     def _adopt(self, outer_step: int, header: Mapping[str, Any]) -> Sync:

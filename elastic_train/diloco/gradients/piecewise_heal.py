@@ -34,7 +34,7 @@ from elastic_train.diloco.gradients.hooks import StepHooks
 from elastic_train.diloco.gradients.model_state import PARTS, ModelState, Piece
 from elastic_train.diloco.gradients.step import AveragedStep
 from elastic_train.futures import in_daemon_thread
-from elastic_train.lighthouse.members import CommitId, DonorOffer, Member
+from elastic_train.lighthouse.members import CommitId, DonorOffer, Member, is_guest, own_slot
 from elastic_train.peer_ckpt.client import Donor, Fetched, TransferFailed
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.tensors.hashes import hash_tensors
@@ -123,6 +123,9 @@ class PiecewiseHeal:
         """Since the last piece."""
         self._donor_bytes = Counter[int]()
         self._began: float | None = None
+        self._arrived_at = 0.0
+        """When the last piece did."""
+        self._first_donors: Sequence[int] = ()
 
     @property
     def outer_step(self) -> int:
@@ -158,8 +161,8 @@ class PiecewiseHeal:
             return
         offer = DonorOffer(outer_step=commit.outer_step, state_hash=0, donors=self._choose_donors(holders))
         if self._began is None:
-            self._began = runtime.monotonic()
-            self._connections.sync_events.on_heal_started(offer.slots, commit.outer_step)
+            self._began, self._first_donors = runtime.monotonic(), offer.slots
+            self.log_start()
             self._connections.sync_events.on_transfer_started()
         piece = Piece(self._loaded, self._next_start(self._loaded + self._size))
         if piece == _FROZEN_PIECE:
@@ -177,6 +180,13 @@ class PiecewiseHeal:
 
         self._fetch = _PieceFetch(piece, commit, offer, self._connections.peers, report)
 
+    def log_start(self) -> None:
+        """Log that it has begun, if it has. For the controller, a guest's heal begins only in its own slot."""
+        events = self._connections.sync_events
+        log = events.on_prefetch_started if is_guest(self._connections.settings.slot) else events.on_heal_started
+        if self._began is not None:
+            log(self._first_donors, self.outer_step)
+
     def await_copy(self) -> None:
         """Wait briefly until a donor has copied the piece. After the next commit none could."""
         if self._fetch is not None and not self._fetch.backlog and self._fetch.piece != _FROZEN_PIECE:
@@ -193,7 +203,7 @@ class PiecewiseHeal:
             return
         assert fetched is not None
         self._donor_bytes.update(by_slot(fetched.donors))
-        self._failures, self.deadline = 0, math.inf
+        self._failures, self.deadline, self._arrived_at = 0, math.inf, runtime.monotonic()
         piece, header = fetch.piece, fetched.snapshot.header
         if piece == _FROZEN_PIECE:
             self._frozen, self._lacks_frozen = fetched.snapshot, False
@@ -259,7 +269,7 @@ class PiecewiseHeal:
             self._state.frozen.load(self._frozen, self._connections.sync_events)
         self._connections.peers.notify_loaded(primary, header["outer_step"])
         self._connections.sync_events.on_heal_finished(
-            primary.slot, self._donor_bytes, self.outer_step, runtime.monotonic() - self._began, header["whole_hash"]
+            primary.slot, self._donor_bytes, self.outer_step, self._arrived_at - self._began, header["whole_hash"]
         )
         return header
 
@@ -277,6 +287,6 @@ class PiecewiseHeal:
 
     def _choose_donors(self, holders: Sequence[Member]) -> tuple[Member, ...]:
         """The slots after this one come first, which spreads joiners. After a failure each is tried by itself."""
-        slot = self._connections.settings.slot
+        slot = own_slot(self._connections.settings.slot)
         ordered = sorted(holders, key=lambda holder: (holder.slot < slot, holder.slot))
         return (ordered[self._failures % len(ordered)],) if self._failures else tuple(ordered[: self._transfers.donors])

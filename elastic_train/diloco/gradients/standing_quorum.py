@@ -21,7 +21,7 @@ from elastic_train.diloco.common.reports import MemberReport, MemberStatus, clas
 from elastic_train.diloco.common.retries import Retries
 from elastic_train.diloco.engine import IncompatibleReplica, LoopHooks, SyncFailed
 from elastic_train.diloco.gradients.shares import BatchShape, Share, deal
-from elastic_train.lighthouse.members import CommitId, Member
+from elastic_train.lighthouse.members import CommitId, Member, is_guest, own_slot
 
 logger = logging.getLogger(__name__)
 
@@ -212,7 +212,7 @@ class QuorumOpener:
             elif attempt.outer_step > NO_STATE:
                 # Only the participants have the revision, from which their micro-batches follow.
                 shape = self._shape.split(max((other.passes for other in attempt.participants), default=1))
-                slots = max(shape.replicas, *(max(other.slot, other.data_slot) + 1 for other in attempt.reports))
+                slots = max(shape.replicas, *(max(own_slot(r.slot), r.data_slot) + 1 for r in attempt.reports))
                 own = shape.to_ints(frozenset(b for b in held if attempt.is_participant and b.slot < slots), slots)
                 rows = peer_group.gather_ints([*self._count_suspects(attempt), *own])
         except IncompatibleReplica:
@@ -229,7 +229,9 @@ class QuorumOpener:
         # The next quorum waits for the replicas that have the last commit, and for those that are at the sync.
         connections.endpoint.set_progress(at_sync=not attempt.is_participant)
         connections.sync_events.on_wait_ended()
-        connections.sync_events.on_quorum(number, [other.slot for other in attempt.reports])
+        # A guest's events are logged only after its predecessor's end, when this quorum is long over.
+        if not is_guest(report.slot):
+            connections.sync_events.on_quorum(number, [r.slot for r in attempt.reports if not is_guest(r.slot)])
         suspects = _Suspects(*self._replica_group.broadcast([max(row[i] for row in rows) for i in (0, 1)]).wait())
         held_by = {other.slot: shape.from_ints(row[2:]) for other, row in zip(attempt.reports, rows, strict=True)}
         quorum = self._deal(attempt, shape, held_by, suspects)

@@ -80,6 +80,10 @@ class EngineBuilder(ABC):
         """On a joiner, after its throw-away step: wait for the transfer that ``prepare`` has begun."""
         return
 
+    def begins_as_guest(self, context: RankContext) -> bool:
+        """Return whether the engine is built for a successor that follows the replicas while its predecessor trains."""
+        return False
+
     @abstractmethod
     def build(
         self,

@@ -19,6 +19,7 @@ from elastic_train.lighthouse.members import (
     ReplicaIds,
     ReplicaProgress,
     WaitReport,
+    guest_slot,
 )
 from elastic_train.lighthouse.registry_client import RegistryClient
 from tests.support.identities import TOKEN
@@ -84,7 +85,8 @@ def test_a_quorum_forms_without_a_replica_that_is_late(keep):
 def test_the_pages_kill_reaches_the_controller_only_for_a_living_replica_of_this_run(keep):
     run, successor = Run(keep), Member(1, 1)
     run.report(successor)
-    for replica_id in (IDS.of(SILENT), IDS.of(Member(5, 0)), ReplicaIds("another").of(successor)):
+    run.report(guest := Member(guest_slot(1), 2))
+    for replica_id in (IDS.of(SILENT), IDS.of(Member(5, 0)), IDS.of(guest), ReplicaIds("another").of(successor)):
         assert run.kill(replica_id) != 200
     assert run.kill(IDS.of(successor)) == 200
     assert list(run.requests.queue) == [successor]

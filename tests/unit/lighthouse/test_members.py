@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_train.lighthouse.members import Member, Membership, PeerEntry, ReplicaIds, RunChange, parse
+from elastic_train.lighthouse.members import Member, Membership, PeerEntry, ReplicaIds, RunChange, guest_slot, parse
 
 SLOTS = st.integers(0, 2)
 INCARNATIONS = st.integers(0, 3)
@@ -39,6 +39,18 @@ def dead(membership: Membership) -> set[tuple[int, int]]:
     return {
         (slot, incarnation) for slot in range(3) for incarnation in range(5) if membership.is_dead(slot, incarnation)
     }
+
+
+@given(st.lists(st.tuples(st.booleans(), st.sampled_from([0, 1, guest_slot(0)]), INCARNATIONS), max_size=8))
+def test_a_guest_ends_when_its_incarnation_comes_to_its_own_slot_and_never_ends_the_one_there(reports) -> None:
+    guest, membership = guest_slot(0), after(reports)
+    last_dead = max(
+        (number - (slot == guest and not is_end) for is_end, slot, number in reports if slot != 1), default=-1
+    )
+
+    assert [membership.is_dead(guest, number) for number in range(5)] == [number <= last_dead for number in range(5)]
+    assert not any(membership.is_dead(slot, peer.incarnation) for slot, peer in membership.peers.items())
+    assert dead(membership) == dead(after([report for report in reports if report[1] != guest]))
 
 
 def test_an_incarnation_is_dead_once_it_has_ended_or_a_newer_one_is_there() -> None:

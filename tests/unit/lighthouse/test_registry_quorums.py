@@ -7,15 +7,18 @@ from elastic_train.lighthouse.members import (
     CommitId,
     CommitOutcome,
     Holding,
+    JoinStage,
     LinkReport,
     Member,
     Membership,
     PeerEntry,
     Proposal,
+    Readiness,
     RegistryStart,
     ReplicaProgress,
     Vote,
     WaitReport,
+    guest_slot,
 )
 from elastic_train.lighthouse.registry import IncarnationEnded, Registry
 from tests.support.clocks import ManualClock
@@ -276,3 +279,20 @@ def test_a_quorum_of_an_external_lighthouse_needs_only_a_replica_with_the_head()
     assert missing(registry, 1, 0, 1) == set()
     registry.vote(vote_of(registry, 0))
     assert (missing(registry, 2, 0), missing(registry, 3, 1, 2)) == ({0}, set())
+
+
+def test_a_quorum_waits_for_a_successor_under_one_name_at_every_moment_of_its_way_from_guest_to_member():
+    registry, guest, own = training(START, START), Member(guest_slot(1), 1), Member(1, 1)
+    join(registry, guest.slot, None, incarnation=1)
+    progress(registry, *guest, outer_step=-1, at_sync=True)
+    registry.record_readiness(1, Readiness(incarnation=0, number=1, stage=JoinStage.MEMBER))
+    assert registry.awaited() == [(0, 0), (1, 0), guest]
+
+    registry.record_ended(1, 0)
+    assert registry.awaited() == [(0, 0), guest]
+    registry.record_readiness(1, Readiness(incarnation=1, number=1, stage=JoinStage.WAITING))
+    assert registry.awaited() == [(0, 0), own]
+    progress(registry, *own, outer_step=-1, at_sync=True)
+    assert registry.awaited() == [(0, 0), own]
+    registry.register(1, PeerEntry(incarnation=1, addresses=("http://a:1",)))
+    assert (registry.awaited(), sorted(registry.membership.peers)) == ([(0, 0), own], [0, 1])

@@ -7,6 +7,7 @@ import pytest
 
 from elastic_train.config.live import REPLICAS
 from elastic_train.lifecycle import ReplicaState
+from elastic_train.lighthouse.members import guest_slot
 from elastic_train.orchestrator.actor_handle import ReplicaActorLost
 from elastic_train.orchestrator.moves import Moves
 from elastic_train.orchestrator.run_attempt import RunAttempt, StartBarrier
@@ -300,7 +301,10 @@ def test_a_successors_failure_is_reported_only_after_the_old_replica_has_ended(t
             scene.start_failures["c"] = failure
             await scene.drain(0)
             await until_asked_to_leave(scene, "a")
-            assert (scene.events("failure_detected"), scene.registry.ended) == ([], {})
+            # Living ReplicaActors report a guest's end by themselves.
+            ended = {guest_slot(0): 1} if isinstance(failure, ReplicaActorLost) else {}
+            await until(lambda: len(scene.registry.ended) >= len(ended))
+            assert (scene.events("failure_detected"), scene.registry.ended) == ([], ended)
             scene.end_training(0)
             await scene.until_on(0, host)
             failures = [(event["incarnation"], event["cause"]) for event in scene.events("failure_detected")]

@@ -30,7 +30,7 @@ from elastic_train.diloco.updates.outer_state import flatten, split
 from elastic_train.diloco.updates.snapshot_publisher import OUTER
 from elastic_train.events import EventWriter
 from elastic_train.exchange.reconfigurable_group import Group
-from elastic_train.lighthouse.members import CommitId, JoinStage, Member
+from elastic_train.lighthouse.members import CommitId, JoinStage, Member, guest_slot
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.net.tls import tls_of
 from elastic_train.peer_ckpt.shared_memory import open_memory
@@ -58,6 +58,7 @@ class ElasticBuilder(EngineBuilder):
     """A joiner fetches its state and connects its group while the model is built."""
 
     _prefetch: PrefetchProcess | None
+    _registry: RegistryClient
     _held: HeldCommit
     _group_planner: GroupPlanner
 
@@ -66,23 +67,16 @@ class ElasticBuilder(EngineBuilder):
 
     def make_group(self, context: RankContext) -> Group:
         incarnation, config = context.incarnation, context.config
-        registry = RegistryClient(incarnation.registry_for_ranks, incarnation.token, tls=tls_of(config.peer_ckpt))
-        member, start = Member(incarnation.slot, incarnation.number), CommitId(context.schedule.first)
-        # Before the replica is ready: from then on a restarted registry waits for its report.
-        self._held = HeldCommit(registry, member, context.rank, None if incarnation.joining else start)
-        group = make_group(config.diloco, titan_fixes.DEVICE, context.device, registry.fetch_vacant_slots)
-        self._group_planner = GroupPlanner(
-            group.prepared,
-            registry,
-            member=member,
-            rank=context.rank,
-            host=incarnation.host,
-            is_enabled=config.diloco.prepare_groups,
-        )
-        if incarnation.joining and not incarnation.is_successor:
-            # Its group then connects beside the throw-away step and the transfer.
-            self._group_planner.enter(JoinStage.BUILDING)
+        self._registry = RegistryClient(incarnation.registry_for_ranks, incarnation.token, tls=tls_of(config.peer_ckpt))
+        group = make_group(config.diloco, titan_fixes.DEVICE, context.device, self._registry.fetch_vacant_slots)
+        if not incarnation.is_successor:
+            # Before the replica is ready: from then on a restarted registry waits for its report. And a joiner's group
+            # then connects beside the throw-away step and the transfer.
+            self._report_to_registry(context, group, incarnation.slot)
         return group
+
+    def begins_as_guest(self, context: RankContext) -> bool:
+        return context.incarnation.is_successor and context.schedule.diloco_from > context.schedule.first
 
     def await_prefetch(self, context: RankContext, is_draining: Callable[[], bool]) -> None:
         prefetch, self._prefetch = self._prefetch, None
@@ -101,6 +95,9 @@ class ElasticBuilder(EngineBuilder):
     ) -> OuterSync:
         """Build the elastic engine. The replica becomes a member later, in ``open_membership``."""
         incarnation = context.incarnation
+        if incarnation.is_successor:
+            slot = guest_slot(incarnation.slot) if self.begins_as_guest(context) else incarnation.slot
+            self._report_to_registry(context, group, slot)
         hooks = ElasticAdapter(context, state, callbacks)
         schedule = context.schedule
         if schedule.diloco_from == schedule.first:
@@ -117,6 +114,22 @@ class ElasticBuilder(EngineBuilder):
             losses=() if restored is None else restored.recent.losses(),
             build_diloco=build_diloco if context.config.diloco.traits.outer_state else None,
         )
+
+    def _report_to_registry(self, context: RankContext, group: Group, slot: int) -> None:
+        """Begin to report this rank's commit and stage, for that slot."""
+        incarnation = context.incarnation
+        member, start = Member(slot, incarnation.number), CommitId(context.schedule.first)
+        self._held = HeldCommit(self._registry, member, context.rank, None if incarnation.joining else start)
+        self._group_planner = GroupPlanner(
+            group.prepared,
+            self._registry,
+            member=member,
+            rank=context.rank,
+            host=incarnation.host,
+            is_enabled=context.config.diloco.prepare_groups,
+        )
+        if incarnation.joining:
+            self._group_planner.enter(JoinStage.BUILDING)
 
     def _connect(
         self, context: RankContext, state: TrainingState, hooks: LoopHooks, group: Group, store: dist.TCPStore
@@ -140,12 +153,12 @@ class ElasticBuilder(EngineBuilder):
             replica_group=context.replica_group,
             store=store,
             group=group,
-            has_gone=self._held.registry.state.has_gone,
-            accepts=self._held.registry.accepts_quorum,
+            has_gone=self._registry.state.has_gone,
+            accepts=self._registry.accepts_quorum,
         )
         return Connections(
             EngineSettings(
-                slot=incarnation.slot,
+                slot=self._held.member.slot,
                 incarnation=incarnation.number,
                 host=incarnation.host,
                 lighthouse=incarnation.lighthouse,

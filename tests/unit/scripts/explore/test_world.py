@@ -2,15 +2,18 @@ import itertools
 import logging
 import re
 from dataclasses import replace
+from functools import partial
 from unittest.mock import patch
 
 import pytest
 
 from elastic_train.diloco.common.commit import Committer
 from elastic_train.diloco.common.link_probe import LinkProbe
+from elastic_train.diloco.gradients.donor import PieceDonor
 from elastic_train.diloco.gradients.engine import GradientEngine
 from elastic_train.diloco.gradients.model_state import WHOLE
 from elastic_train.events import EventWriter
+from elastic_train.lighthouse.members import is_guest
 from elastic_train.observe.invariants import quorum_ids_rise
 from elastic_train.orchestrator import slot as slot_module
 from elastic_train.orchestrator.restart_policy import decide
@@ -61,8 +64,8 @@ def late_replica_dies(*, after_s):
     )
 
 
-def play(schedule, bug=None, stops=True):
-    with planted(bug), simulator(logging.WARNING) as playing:
+def play(schedule, bug=None, stops=True, level=logging.WARNING):
+    with planted(bug), simulator(level) as playing:
         return playing.play(schedule, stops_at_violation=stops)
 
 
@@ -119,6 +122,17 @@ def play_with_a_writer_that_dies_before_its_event(schedule, wrong_config_in):
 def play_with_silent_probes(schedule):
     """Play as if a replica hung for as long as it probes."""
     with patch.object(LinkProbe, "is_in_first_round", False):
+        return play(schedule)
+
+
+def play_without_pieces_for_guests(schedule):
+    make_snapshot = PieceDonor.make_snapshot
+
+    def refuse_guests(donor, outer_step, section, joiner, wait_s):
+        is_refused = is_guest(int(joiner.partition(".")[0]))
+        return None if is_refused else make_snapshot(donor, outer_step, section, joiner, wait_s)
+
+    with patch.object(PieceDonor, "make_snapshot", refuse_guests):
         return play(schedule)
 
 
@@ -657,3 +671,76 @@ def test_a_member_that_has_the_orphans_commit_trains_on_though_it_has_not_logged
 
     assert (outcome.violations, named(outcome, "run_restored")) == ([], [])
     assert (0, 2) in [(event["replica"], event["outer_step"]) for event in named(outcome, "checkpoint_saved")]
+
+
+MOVING = Settings(room=1, steps=16, gradient_steps=16, step_s=0.5, chunk_s=1.5, prepare_groups=True)
+MOVE = Fault(kind=Kind.DRAIN, slot=1, outer_step=1)
+
+
+def steps_alone(outcome):
+    return sum(e.get("commits", 1) for e in named(outcome, "sync_committed") if e["participants"] == [0])
+
+
+@pytest.mark.parametrize("settings", [{"has_frozen": True}, {"ranks": 2, "hosts": 2, "grace_s": 0.3}], ids=str)
+def test_a_successor_follows_averaged_gradients_and_takes_over_after_one_step(in_own_process, settings):
+    outcome = in_own_process(partial(play, level=logging.INFO), Schedule(0, replace(MOVING, **settings), (MOVE,)))
+
+    (healed,), (left,) = named(outcome, "heal_finished"), named(outcome, "replica_left")
+    quorums = [event["participants"] for event in named(outcome, "quorum_changed") if event["replica"] == 0]
+    first = next(event for event in named(outcome, "sync_committed") if event["incarnation"] == 1)
+    assert (outcome.violations, named(outcome, "fenced"), named(outcome, "sync_retried")) == ([], [], [])
+    assert healed["duration_s"] > 2 * MOVING.step_s
+    assert (steps_alone(outcome), healed["outer_step"]) == (1, left["outer_step"] + 1)
+    assert quorums == [[0, 1], [0, 1], [0], [0, 1]]
+    # Neither the guest's heartbeat nor the set-up of a group holds that quorum up.
+    assert first["wait_s"] < 0.15
+    assert sum("takes the group that was prepared" in line for line in outcome.lines()) == 5 * settings.get("ranks", 1)
+
+
+def test_a_successor_that_dies_at_its_start_does_not_end_its_predecessor_in_the_registry(in_own_process):
+    settings = Settings(room=1, steps=12, step_s=0.5, build_s=0.5)
+
+    outcome = in_own_process(play, Schedule(0, settings, (MOVE, Fault(kind=Kind.KILL, slot=1, delay_s=0.4))))
+
+    failures = [(event["replica"], event["incarnation"]) for event in named(outcome, "failure_detected")]
+    (drained,) = named(outcome, "drain_started")
+    last = [event for event in named(outcome, "sync_committed") if (event["replica"], event["incarnation"]) == (1, 0)]
+    assert (outcome.violations, failures) == ([], [(1, 0), (1, 1)])
+    assert last[-1]["t"] > drained["t"]
+
+
+@pytest.mark.parametrize(("kind", "hosts"), [(Kind.KILL, 2), (Kind.KILL_ACTOR, 1), (Kind.LOSE_HOST, 1)])
+def test_no_quorum_waits_for_a_guest_that_has_died(in_own_process, kind, hosts):
+    settings = replace(MOVING, steps=20, gradient_steps=20, ranks=hosts, hosts=hosts)
+    death = Fault(kind=kind, slot=1, point="prefetch_started", watched=1)
+
+    outcome = in_own_process(play, Schedule(0, settings, (MOVE, death)))
+
+    failures = [(event["replica"], event["incarnation"]) for event in named(outcome, "failure_detected")]
+    commits = named(outcome, "sync_committed")
+    assert (outcome.violations, failures) == ([], [(1, 0), (1, 1)])
+    assert max(event["wait_s"] for event in commits if event["replica"] == 0) < 1.0
+    assert commits[-1]["participants"] == [0, 1]
+
+
+def test_a_successor_that_gets_no_state_as_a_guest_heals_in_its_own_slot(in_own_process):
+    schedule = Schedule(0, replace(MOVING, steps=30, gradient_steps=30), (MOVE,))
+
+    outcome = in_own_process(play_without_pieces_for_guests, schedule)
+
+    (note,) = (event for event in named(outcome, "note") if "successor" in event["text"])
+    (left,), (healed,) = named(outcome, "replica_left"), named(outcome, "heal_finished")
+    assert (outcome.violations, len(named(outcome, "failure_detected"))) == ([], 1)
+    assert "replica 1 fetches its state later: no piece" in note["text"]
+    assert (note["t"] < left["t"] < healed["t"], healed["incarnation"]) == (True, 1)
+
+
+@pytest.mark.parametrize("gradient_steps", [2, 5])
+def test_a_successor_joins_a_run_that_has_changed_to_diloco_before_or_while_it_followed(in_own_process, gradient_steps):
+    settings = replace(MOVING, gradient_steps=gradient_steps, steps=gradient_steps + 10, sync_every=1)
+
+    outcome = in_own_process(play, Schedule(0, settings, (MOVE,)))
+
+    assert (outcome.violations, len(named(outcome, "failure_detected"))) == ([], 1)
+    assert len(named(outcome, "prefetch_started")) == (gradient_steps == 5)
+    assert named(outcome, "sync_committed")[-1]["participants"] == [0, 1]
