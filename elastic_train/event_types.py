@@ -467,9 +467,9 @@ _SYNC = {
 _JOINER = {
     "prefetch_started": EventType(
         "the joiner begins to fetch while it builds its model, or a successor while its predecessor trains; "
-        "again for each newer state",
+        "with DiLoCo again for each newer state",
         {"donors": "slots", "outer_step": ""},
-        console=("while it builds its model",),
+        console=("while it starts",),
     ),
     "donor_selected": EventType(
         "the joiner is built, and fetches what it still lacks; again if it switches to another state, "

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Set
 
-from elastic_train.lighthouse.members import LinkReport, Member
+from elastic_train.lighthouse.members import LinkReport, Member, is_guest
 
 
 class BrokenLinks:
@@ -31,7 +31,7 @@ class BrokenLinks:
             group = largest_group({member.slot for member in replicas}, links, holders)
             self._chosen_for, self._cut_off_from = (replicas, holders), {}
             for one, other in links | {link[::-1] for link in links}:
-                if other in group and one != other:
+                if other in group and one != other and not is_guest(other):
                     self._cut_off_from.setdefault(one, set()).add(other)
         return self._cut_off_from.get(slot, set())
 
@@ -59,7 +59,9 @@ def _grow(cut_from: dict[int, set[int]], holders: Set[int], first: int | None) -
     group = {slot for slot, others in cut_from.items() if not others}
     left = cut_from.keys() - group
     while left:
-        slot = first if first in left else min(left, key=lambda s: (len(cut_from[s] & left), s not in holders, s))
+        # Guests train nothing, so no replica sits out for one.
+        others = {slot for slot in left if not is_guest(slot)} or left
+        slot = first if first in left else min(others, key=lambda s: (len(cut_from[s] & others), s not in holders, s))
         group.add(slot)
         left -= {slot, *cut_from[slot]}
         free = {other for other in left if cut_from[other].isdisjoint(left)}

@@ -20,7 +20,17 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
 from elastic_train import runtime
-from elastic_train.lighthouse.members import CommitId, CommitOutcome, Epoch, Holding, Holdings, Member, Verdict, Vote
+from elastic_train.lighthouse.members import (
+    CommitId,
+    CommitOutcome,
+    Epoch,
+    Holding,
+    Holdings,
+    Member,
+    Verdict,
+    Vote,
+    is_guest,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -102,7 +112,7 @@ class CommitLog:
     def report(self, holding: Holding) -> None:
         """Record what a replica holds: at the start of an epoch, and when that changes without an answer from here."""
         member, last = holding.member, self._reports.get(holding.member)
-        self._replicas.add(member)
+        self._count_on(member)
         if holding.epoch != self.epoch or holding == last:
             return
         self._reports[member] = holding
@@ -135,9 +145,14 @@ class CommitLog:
     def _has(self, commit: CommitId) -> bool:
         return self._commits.get(commit.outer_step) == commit
 
+    def _count_on(self, member: Member) -> None:
+        """Have later epochs wait for that member's report, unless it is a guest: that never takes a commit."""
+        if not is_guest(member.slot):
+            self._replicas.add(member)
+
     def _postpone(self, member: Member, epoch: Epoch) -> runtime.Future[Verdict] | None:
         """Return an answer that has the replica ask again, unless it asks in this epoch and the head is known."""
-        self._replicas.add(member)
+        self._count_on(member)
         if epoch != self.epoch:
             return _answered(CommitOutcome.UNDECIDED)
         if not self.unreported:

@@ -29,6 +29,7 @@ TEXT_LIMIT = 1024
 # Without ``strict``, pydantic would take true, 1.0 and "1" for the number 1.
 Slot = Annotated[int, Field(strict=True, ge=0, lt=2 * REPLICA_LIMIT)]
 """The upper half is for guests."""
+_OwnSlot = Annotated[Slot, Field(lt=REPLICA_LIMIT)]
 Count = Annotated[int, Field(strict=True, ge=0, lt=INT64)]
 StateHash = Annotated[int, Field(strict=True, ge=-INT64, lt=INT64)]
 Text = Annotated[str, Field(max_length=TEXT_LIMIT, pattern=r"^( |[^\p{C}\p{Z}])*$")]
@@ -194,11 +195,11 @@ class RunChange:
     """What the controller wants the next commit to change (``diloco/revision.py``)."""
 
     number: Annotated[Count, Field(ge=1)]
-    added: tuple[Slot, ...] = ()
+    added: tuple[_OwnSlot, ...] = ()
     """The slots that get a share of the data."""
-    removed: tuple[Slot, ...] = ()
+    removed: tuple[_OwnSlot, ...] = ()
     """The slots that hand their data over, and leave."""
-    vacated: tuple[Slot, ...] = ()
+    vacated: tuple[_OwnSlot, ...] = ()
     """The slots of which no process is left, and none will start. The others take their data."""
     settings: Mapping[Text, JsonValue] = field(default_factory=dict)
     saves: StrictBool = False

@@ -493,7 +493,7 @@ def _compiled(event: Record, run_state: RunState) -> str | None:
 
 
 def _prefetch_started(event: Record, run_state: RunState) -> str:
-    return f"{_donor_selected(event, run_state)}, while it builds its model"
+    return f"{_donor_selected(event, run_state)}, while it starts"
 
 
 def _donor_selected(event: Record, run_state: RunState) -> str:

@@ -135,10 +135,11 @@ class Moves:
             timeout_s = 0.0
         # At a time limit the scheduler's own warning makes it leave.
         leaves_at = math.inf if reason is _Reason.TIME_LIMIT else run.clock.monotonic() + timeout_s
-        earlier = self._move_of(slot)
-        self._moves[slot.slot] = _Move(
-            slot.allocation, reason, avoid, min(leaves_at, earlier.leaves_at if earlier else math.inf)
-        )
+        move = _Move(slot.allocation, reason, avoid, leaves_at)
+        if (earlier := self._move_of(slot)) is not None:
+            # Asking again prolongs no wait.
+            move.leaves_at, move.awaits_peer_until = min(leaves_at, earlier.leaves_at), earlier.awaits_peer_until
+        self._moves[slot.slot] = move
 
     async def _carry_on(self, slot: ReplicaSlot) -> None:
         if (move := self._move_of(slot)) is None or slot.state is not ReplicaState.RUNNING:

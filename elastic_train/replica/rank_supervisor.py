@@ -21,7 +21,7 @@ from elastic_train.event_types import IMPORT_WAIT, PREEMPTED
 from elastic_train.events import EventWriter
 from elastic_train.futures import T, cancel_all, first_of, result
 from elastic_train.lighthouse.gate import gate_tls
-from elastic_train.lighthouse.members import guest_slot, is_guest
+from elastic_train.lighthouse.members import guest_slot
 from elastic_train.lighthouse.registry_client import RegistryMirror
 from elastic_train.lighthouse.tunnel import Tunnel
 from elastic_train.net.tls import tls_of
@@ -391,11 +391,13 @@ class RankSupervisor:
 
     async def _abort(self, incarnation: Incarnation) -> None:
         """Kill the remaining ranks of a failed incarnation, without waiting for the controller's request."""
+        # The end of a successor in its own slot would hold for its predecessor too.
+        if (lacks_slot := self._lacks_slot) and self._mirror is not None:
+            # A guest holds no commit, so its peers need not wait until its ranks are gone.
+            await asyncio.to_thread(self._mirror.client.report_ended, guest_slot(self._slot), incarnation.number)
         async with self._ending:
             if incarnation is not self.incarnation:
                 return
-            # The end of a successor in its own slot would hold for its predecessor too.
-            slot = guest_slot(self._slot) if self._lacks_slot else self._slot
             try:
                 await self._end_now()
             except RuntimeError as error:
@@ -403,9 +405,8 @@ class RankSupervisor:
                 logger.error("incarnation %d has not ended: %s", incarnation.number, error)
                 return
         # Surviving replicas wait for this report. The controller sends it too, but only after all hosts have confirmed.
-        # A guest holds no commit, so it does no harm if its ranks on other hosts outlive the report.
-        if (incarnation.is_single_host or is_guest(slot)) and self._mirror is not None:
-            await asyncio.to_thread(self._mirror.client.report_ended, slot, incarnation.number)
+        if incarnation.is_single_host and self._mirror is not None and not lacks_slot:
+            await asyncio.to_thread(self._mirror.client.report_ended, self._slot, incarnation.number)
 
     async def _end_processes(self) -> None:
         """Kill the last incarnation's processes and wait for their end. Two incarnations must never share a slot."""

@@ -16,6 +16,7 @@ from elastic_train.diloco.common.reports import Excess
 from elastic_train.diloco.engine import StateSource, Sync
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.events import EventWriter
+from elastic_train.lighthouse.members import is_guest
 from elastic_train.replica.health.error_text import first_line
 from elastic_train.replica.health.wait_log import WaitLog
 from elastic_train.tensors.hashes import combine_hashes
@@ -65,8 +66,8 @@ class SyncEvents:
         self._next_progress = 0.0
 
     def on_quorum(self, number: int, participants: Sequence[int]) -> None:
-        """Log a quorum if it differs from the last."""
-        quorum = _LoggedQuorum(number, sorted(participants))
+        """Log a quorum if it differs from the last. A guest is not one of its replicas."""
+        quorum = _LoggedQuorum(number, sorted(slot for slot in participants if not is_guest(slot)))
         if quorum != self._last_quorum:
             self.emit("quorum_changed", quorum_id=number, participants=quorum.slots)
         self._last_quorum = quorum
@@ -148,7 +149,7 @@ class SyncEvents:
         self.emit("caught_up", outer_step=outer_step, tokens=tokens, donor=donor)
 
     def on_prefetch_started(self, donors: Sequence[int], outer_step: int) -> None:
-        """Log that a joiner fetches from ``donors`` while it builds its model."""
+        """Log that a joiner fetches from ``donors`` while it starts."""
         self.emit("prefetch_started", donors=list(donors), outer_step=outer_step)
 
     def on_heal_started(self, donors: Sequence[int], outer_step: int) -> None:

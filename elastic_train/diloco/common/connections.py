@@ -162,7 +162,7 @@ class Connections:
         return has_waited
 
     def leave(self) -> None:
-        """End the membership for good. The server goes on serving the state."""
+        """End the membership in this slot for good. The server goes on serving the state."""
         self.close_membership()
         self.endpoint.set_progress(left=True)
 
@@ -179,6 +179,9 @@ class Connections:
 
     def take_own_slot(self) -> None:
         """As a guest between two quorums: go on in its own slot. Peers that wait for the guest now wait for that."""
+        if self.request.pending:
+            # It has fetched from a peer that has stopped. The Lighthouse would answer that request for the guest.
+            self.close_membership()
         self.plan_for_own_slot()
         member = self.peers.member = self._own_member
         self.settings = replace(self.settings, slot=member.slot)
@@ -264,10 +267,12 @@ class Connections:
                 self.sync_events.on_wait_ended()
                 return rounds > 0
             self.close_membership()
+            if is_guest(self.settings.slot):
+                raise SyncFailed(f"it has no link with {name_replicas(slots)}")
             rounds += 1
             # The first answer may rest on the reports of only some replicas.
             if rounds == 2:
-                self.sync_events.on_link_broken({own_slot(slot): self.peers.host_of(slot) for slot in slots})
+                self.sync_events.on_link_broken({slot: self.peers.host_of(slot) for slot in slots})
             self.sync_events.on_wait(LINK_WAIT, lambda: f"it has no link with {name_replicas(slots)}")  # noqa: B023
             self._hooks.on_quorum_wait()
             self._check_deadline(deadline, "the link to another replica did not return")

@@ -157,10 +157,15 @@ class GradientEngine(OuterSync):
         self.settled()
 
     def fetch_as_guest(self) -> None:
+        steps = (progress.outer_step for progress in self._connections.peers.progress.values())
+        if self._replica_group.broadcast_bool(any(map(self._opener.has_changed_to_diloco, steps))):
+            return
         self._connections.begin_join()
         self._stop_training()
         self._guest = Guest(self._connections, PiecewiseHeal(self._connections, self._state, self._hooks))
         self._follow_until(lambda guest: guest.heal.is_complete)
+        if self._guest is not None:
+            self._guest.heal.notify_donor()
 
     def follow_as_guest(self, is_slot_free: Callable[[], bool]) -> None:
         if self._guest is not None:
@@ -513,6 +518,7 @@ class GradientEngine(OuterSync):
             while not (stays or self._changes_to_diloco(guest.heal.outer_step)):
                 if not (stays := is_done(guest)):
                     self._follow_peers(guest.heal, None)
+                    guest.check(self._quorum)
         except SyncFailed as error:
             self._sync_events.note(f"the successor of replica {own_slot(self._slot)} fetches its state later: {error}")
         finally:
@@ -586,7 +592,7 @@ class GradientEngine(OuterSync):
             self._hooks.on_wait()
             heal.poll(_POLL_S)
         # A needless quorum costs less than another step that the peers train without this replica.
-        may_join = heal.is_complete or heal.may_end_in_this_step if self._guest is None else self._may_join(self._guest)
+        may_join = self._may_join(self._guest) if self._guest else (heal.is_complete or heal.may_end_in_this_step)
         wants_quorum = may_join or self._wants_quorum(quorum)
         outcome = self._runner.finish(quorum, compares_states=False, wants_quorum=wants_quorum)
         if outcome.step is None:

@@ -112,7 +112,10 @@ class PiecewiseHeal:
         """Of the pieces that it has, and of the peers that it follows."""
         self.deadline = runtime.monotonic() + self._transfers.timeout_s
         """For the next piece, on the monotonic clock; infinite from the arrival of one until the next request."""
+        self.restarts = 0
+        """How often it has discarded pieces."""
         self._loaded = 0
+        self._has_notified = False
         self._lacks_frozen = False
         self._frozen: Snapshot | None = None
         """The donors' frozen parameters. Only ``finish`` loads them: until then the replica may return to its state."""
@@ -252,13 +255,21 @@ class PiecewiseHeal:
 
     def restart(self, commit: CommitId) -> None:
         """Discard the pieces, and begin again with those of ``commit``."""
+        self.restarts += self._loaded > 0 or self._fetch is not None
         self.cancel()
-        self.commit, self._loaded = commit, 0
+        self.commit, self._loaded, self._has_notified = commit, 0, False
 
     def cancel(self) -> None:
         if self._fetch is not None:
             self._fetch.is_cancelled = True
             self._fetch = None
+
+    def notify_donor(self) -> None:
+        """Tell the donor that the state is complete, unless it knows that."""
+        assert self._last is not None
+        if not self._has_notified:
+            self._has_notified, (primary, header) = True, self._last
+            self._connections.peers.notify_loaded(primary, header["outer_step"])
 
     def finish(self) -> Mapping[str, Any]:
         """Tell the donor and the log that the state is complete. Return the header of the last piece."""
@@ -267,7 +278,7 @@ class PiecewiseHeal:
         primary, header = self._last
         if self._frozen is not None:
             self._state.frozen.load(self._frozen, self._connections.sync_events)
-        self._connections.peers.notify_loaded(primary, header["outer_step"])
+        self.notify_donor()
         self._connections.sync_events.on_heal_finished(
             primary.slot, self._donor_bytes, self.outer_step, self._arrived_at - self._began, header["whole_hash"]
         )
@@ -288,5 +299,5 @@ class PiecewiseHeal:
     def _choose_donors(self, holders: Sequence[Member]) -> tuple[Member, ...]:
         """The slots after this one come first, which spreads joiners. After a failure each is tried by itself."""
         slot = own_slot(self._connections.settings.slot)
-        ordered = sorted(holders, key=lambda holder: (holder.slot < slot, holder.slot))
+        ordered = sorted(holders, key=lambda holder: (holder.slot <= slot, holder.slot))
         return (ordered[self._failures % len(ordered)],) if self._failures else tuple(ordered[: self._transfers.donors])

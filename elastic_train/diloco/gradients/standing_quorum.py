@@ -206,7 +206,7 @@ class QuorumOpener:
         try:
             attempt.quorum = connections.request.take()
             number = exchange_reports(attempt, report, peer_group, connections.numbering, classify_states)
-            if self._has_changed_to_diloco(attempt.outer_step):
+            if self.has_changed_to_diloco(attempt.outer_step):
                 peer = max(attempt.reports, key=lambda other: other.outer_step)
                 ahead = StoppedPeer(Member(peer.slot, peer.incarnation), CommitId(peer.outer_step, peer.quorum))
             elif attempt.outer_step > NO_STATE:
@@ -231,7 +231,7 @@ class QuorumOpener:
         connections.sync_events.on_wait_ended()
         # A guest's events are logged only after its predecessor's end, when this quorum is long over.
         if not is_guest(report.slot):
-            connections.sync_events.on_quorum(number, [r.slot for r in attempt.reports if not is_guest(r.slot)])
+            connections.sync_events.on_quorum(number, [other.slot for other in attempt.reports])
         suspects = _Suspects(*self._replica_group.broadcast([max(row[i] for row in rows) for i in (0, 1)]).wait())
         held_by = {other.slot: shape.from_ints(row[2:]) for other, row in zip(attempt.reports, rows, strict=True)}
         quorum = self._deal(attempt, shape, held_by, suspects)
@@ -277,7 +277,7 @@ class QuorumOpener:
         spared = min(slots) if suspects.total and takes_over and len(slots) > 1 else None
         return StandingQuorum(opening=attempt, shares=deal(wanted, slots, held, spared), spared=spared)
 
-    def _has_changed_to_diloco(self, outer_step: int) -> bool:
+    def has_changed_to_diloco(self, outer_step: int) -> bool:
         """Return whether a peer with that outer step has. Unlike the run's end, that step is in every revision."""
         live = self._connections.live
         last_step = live.config.diloco.gradient_steps
@@ -305,7 +305,7 @@ class QuorumOpener:
             StoppedPeer(Member(slot, progress.incarnation), CommitId(progress.outer_step, progress.quorum))
             for slot, progress in others.items()
             if progress.outer_step >= at_least
-            and (self._has_changed_to_diloco(progress.outer_step) or (progress.left and progress.outer_step > reached))
+            and (self.has_changed_to_diloco(progress.outer_step) or (progress.left and progress.outer_step > reached))
         ]
         # Another one each time, as it may be out of reach.
         return max(stopped, key=lambda peer: (peer.commit.outer_step, runtime.chance.random()), default=None)

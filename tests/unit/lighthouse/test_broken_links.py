@@ -5,6 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elastic_train.lighthouse.broken_links import largest_group
+from elastic_train.lighthouse.members import guest_slot
 from tests.support.mutations import fuzz
 
 SLOTS = range(7)
@@ -73,3 +74,8 @@ def test_the_group_has_a_holder_and_no_broken_link_and_no_room_for_another(slots
     assert is_linked(group, broken)
     assert not any(is_linked(group | {slot}, broken) for slot in slots - group)
     assert largest_group(slots, [link[::-1] for link in reversed(broken)], holders) == group
+
+
+def test_no_replica_sits_out_for_guests():
+    guests = guest_slot(0), guest_slot(1)
+    assert largest_group({0, 1, *guests}, [(guest, 0) for guest in guests], {0, 1}) == {0, 1}

@@ -4,7 +4,7 @@ import pytest
 
 from elastic_train.lighthouse import commit_log
 from elastic_train.lighthouse.commit_log import CommitLog
-from elastic_train.lighthouse.members import CommitId, CommitOutcome, Epoch, Holding, Member, Verdict, Vote
+from elastic_train.lighthouse.members import CommitId, CommitOutcome, Epoch, Holding, Member, Verdict, Vote, guest_slot
 
 UNDECIDED, COMMITTED, ABORTED, MISMATCH, STALE = CommitOutcome
 START, FIRST, RIVAL, SECOND = CommitId(0), CommitId(1, 11), CommitId(1, 12), CommitId(2, 13)
@@ -237,3 +237,12 @@ def test_a_question_of_an_earlier_epoch_must_be_asked_again():
     log, earlier = holding(START, None), Epoch(0, 1)
     assert outcomes(vote(log, 0, of=1, epoch=earlier), confirm(log, 1, START, earlier)) == [UNDECIDED] * 2
     assert (log.head, holders(log)) == (START, [0])
+
+
+def test_an_epoch_does_not_wait_for_a_guest():
+    log = holding(FIRST, START)
+    report(log, guest_slot(1), None)
+    vote(log, guest_slot(1), SECOND, FIRST, state_hash=None)
+    kill(log, 0)
+    report(log, 1, START)
+    assert (log.head, holders(log)) == (START, [1])

@@ -81,7 +81,7 @@ def test_the_requests_are_valid_before_they_are_changed(target: str) -> None:
 @example(sent=("/register", PEER | {"addresses": []}))
 @example(sent=("/register", PEER | {"addresses": ["\ud800"]}))
 @example(sent=("/ended", MEMBER | {"incarnation": INT64}))
-@example(sent=("/change", CHANGE | {"vacated": [2 * REPLICA_LIMIT]}))
+@example(sent=("/change", CHANGE | {"vacated": [REPLICA_LIMIT]}))
 @example(sent=("/change", CHANGE | {"number": INT64 - 1}))
 @example(sent=("/change", CHANGE | {"settings": {"optimizer.lr": "\ud800"}}))
 @example(sent=("/change", CHANGE | {"settings": {"optimizer.lr": 10**400}}))
@@ -119,7 +119,8 @@ def test_a_membership_is_usable_or_refused(answer: Any) -> None:
         membership = Membership().merged(parse(Membership, answer))
     except ValueError:
         return
-    assert all(0 <= slot < 2 * REPLICA_LIMIT for slot in (*membership.peers, *membership.ended, *membership.vacant))
+    assert all(0 <= slot < 2 * REPLICA_LIMIT for slot in (*membership.peers, *membership.ended))
+    assert all(0 <= slot < REPLICA_LIMIT for slot in membership.vacant)
     assert all(entry.addresses and 0 <= entry.incarnation < INT64 for entry in membership.peers.values())
     assert parse(Membership, json.loads(json.dumps(membership.to_json()))) == membership
 

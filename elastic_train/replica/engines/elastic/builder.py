@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 
 import torch
@@ -30,7 +30,7 @@ from elastic_train.diloco.updates.outer_state import flatten, split
 from elastic_train.diloco.updates.snapshot_publisher import OUTER
 from elastic_train.events import EventWriter
 from elastic_train.exchange.reconfigurable_group import Group
-from elastic_train.lighthouse.members import CommitId, JoinStage, Member, guest_slot
+from elastic_train.lighthouse.members import CommitId, JoinStage, Member, guest_slot, own_slot
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.net.tls import tls_of
 from elastic_train.peer_ckpt.shared_memory import open_memory
@@ -68,11 +68,13 @@ class ElasticBuilder(EngineBuilder):
     def make_group(self, context: RankContext) -> Group:
         incarnation, config = context.incarnation, context.config
         self._registry = RegistryClient(incarnation.registry_for_ranks, incarnation.token, tls=tls_of(config.peer_ckpt))
-        group = make_group(config.diloco, titan_fixes.DEVICE, context.device, self._registry.fetch_vacant_slots)
+        group = make_group(config.diloco, titan_fixes.DEVICE, context.device, self._find_ended)
         if not incarnation.is_successor:
-            # Before the replica is ready: from then on a restarted registry waits for its report. And a joiner's group
-            # then connects beside the throw-away step and the transfer.
+            # Before the replica is ready: from then on a restarted registry waits for its report.
             self._report_to_registry(context, group, incarnation.slot)
+            if incarnation.joining:
+                # Its group then connects beside the throw-away step and the transfer.
+                self._group_planner.enter(JoinStage.BUILDING)
         return group
 
     def begins_as_guest(self, context: RankContext) -> bool:
@@ -115,6 +117,10 @@ class ElasticBuilder(EngineBuilder):
             build_diloco=build_diloco if context.config.diloco.traits.outer_state else None,
         )
 
+    def _find_ended(self, slots: Collection[int]) -> set[int]:
+        """Return the dead ones among some members, under the numbers that users know."""
+        return set(map(own_slot, self._registry.fetch_vacant_slots(slots)))
+
     def _report_to_registry(self, context: RankContext, group: Group, slot: int) -> None:
         """Begin to report this rank's commit and stage, for that slot."""
         incarnation = context.incarnation
@@ -128,8 +134,6 @@ class ElasticBuilder(EngineBuilder):
             host=incarnation.host,
             is_enabled=context.config.diloco.prepare_groups,
         )
-        if incarnation.joining:
-            self._group_planner.enter(JoinStage.BUILDING)
 
     def _connect(
         self, context: RankContext, state: TrainingState, hooks: LoopHooks, group: Group, store: dist.TCPStore

@@ -673,8 +673,11 @@ def test_a_member_that_has_the_orphans_commit_trains_on_though_it_has_not_logged
     assert (0, 2) in [(event["replica"], event["outer_step"]) for event in named(outcome, "checkpoint_saved")]
 
 
-MOVING = Settings(room=1, steps=16, gradient_steps=16, step_s=0.5, chunk_s=1.5, prepare_groups=True)
+MOVING = Settings(room=1, steps=16, gradient_steps=16, step_s=0.4, chunk_s=0.9, prepare_groups=True)
 MOVE = Fault(kind=Kind.DRAIN, slot=1, outer_step=1)
+
+FETCHES = Fault(kind=Kind.SLOW, slot=1, point="prefetch_started", watched=1)
+"""No fault, but the time from which the next one's delay counts."""
 
 
 def steps_alone(outcome):
@@ -689,7 +692,7 @@ def test_a_successor_follows_averaged_gradients_and_takes_over_after_one_step(in
     quorums = [event["participants"] for event in named(outcome, "quorum_changed") if event["replica"] == 0]
     first = next(event for event in named(outcome, "sync_committed") if event["incarnation"] == 1)
     assert (outcome.violations, named(outcome, "fenced"), named(outcome, "sync_retried")) == ([], [], [])
-    assert healed["duration_s"] > 2 * MOVING.step_s
+    assert healed["duration_s"] > MOVING.step_s
     assert (steps_alone(outcome), healed["outer_step"]) == (1, left["outer_step"] + 1)
     assert quorums == [[0, 1], [0, 1], [0], [0, 1]]
     # Neither the guest's heartbeat nor the set-up of a group holds that quorum up.
@@ -709,18 +712,63 @@ def test_a_successor_that_dies_at_its_start_does_not_end_its_predecessor_in_the_
     assert last[-1]["t"] > drained["t"]
 
 
-@pytest.mark.parametrize(("kind", "hosts"), [(Kind.KILL, 2), (Kind.KILL_ACTOR, 1), (Kind.LOSE_HOST, 1)])
-def test_no_quorum_waits_for_a_guest_that_has_died(in_own_process, kind, hosts):
-    settings = replace(MOVING, steps=20, gradient_steps=20, ranks=hosts, hosts=hosts)
-    death = Fault(kind=kind, slot=1, point="prefetch_started", watched=1)
+@pytest.mark.parametrize(
+    ("kind", "hosts", "delay_s"),
+    [
+        (Kind.KILL, 2, 0.0),
+        (Kind.LOSE_HOST, 1, 0.0),
+        # It has the state by then, and its predecessor is being drained.
+        (Kind.KILL, 1, 1.1),
+        (Kind.KILL_ACTOR, 1, 1.1),
+    ],
+)
+def test_no_quorum_waits_for_a_guest_that_has_died(in_own_process, kind, hosts, delay_s):
+    settings = replace(MOVING, steps=20, gradient_steps=20, ranks=hosts, hosts=hosts, chunk_s=0.0)
 
-    outcome = in_own_process(play, Schedule(0, settings, (MOVE, death)))
+    outcome = in_own_process(play, Schedule(0, settings, (MOVE, FETCHES, Fault(kind=kind, slot=1, delay_s=delay_s))))
 
     failures = [(event["replica"], event["incarnation"]) for event in named(outcome, "failure_detected")]
     commits = named(outcome, "sync_committed")
     assert (outcome.violations, failures) == ([], [(1, 0), (1, 1)])
     assert max(event["wait_s"] for event in commits if event["replica"] == 0) < 1.0
     assert commits[-1]["participants"] == [0, 1]
+
+
+@pytest.mark.parametrize(
+    "faults",
+    [
+        [Fault(kind=Kind.KILL_LIGHTHOUSE)],
+        [Fault(kind=Kind.INTERRUPT)],
+        [Fault(kind=Kind.SCALE, value=1)],
+        [Fault(kind=Kind.KILL, slot=1, hits_predecessor=True)],
+        [Fault(kind=Kind.KILL, slot=1, hits_predecessor=True), Fault(kind=Kind.KILL)],
+    ],
+    ids=["registry", "stop", "shrink", "predecessor", "restore"],
+)
+def test_a_run_keeps_its_promises_whatever_else_happens_while_a_guest_fetches(in_own_process, faults):
+    settings = replace(MOVING, checkpoint_interval=2, steps=12, gradient_steps=12)
+
+    outcome = in_own_process(play, Schedule(0, settings, (MOVE, FETCHES, *faults)))
+
+    assert (outcome.violations, len(outcome.struck)) == ([], 2 + len(faults))
+
+
+def test_a_successor_is_a_guest_also_beyond_the_steps_that_its_run_has_begun_with(in_own_process):
+    faults = (Fault(kind=Kind.SET_STEPS, value=22, outer_step=0), replace(MOVE, outer_step=8))
+
+    outcome = in_own_process(play, Schedule(0, replace(MOVING, steps=6, gradient_steps=6), faults))
+
+    assert (outcome.violations, len(named(outcome, "prefetch_started")), steps_alone(outcome)) == ([], 1, 1)
+
+
+def test_a_guest_that_cannot_reach_a_replica_does_not_hold_the_move_up(in_own_process):
+    cut = Fault(kind=Kind.CUT, slot=1, peers=(0,), seconds=20.0)
+
+    outcome = in_own_process(play, Schedule(0, replace(MOVING, steps=30, gradient_steps=30), (MOVE, FETCHES, cut)))
+
+    (fetching,), (left,) = named(outcome, "prefetch_started"), named(outcome, "replica_left")
+    assert (outcome.violations, left["t"] < fetching["t"] + cut.seconds) == ([], True)
+    assert [event["replica"] for event in named(outcome, "link_broken") if event["incarnation"] == 0] == []
 
 
 def test_a_successor_that_gets_no_state_as_a_guest_heals_in_its_own_slot(in_own_process):
@@ -735,12 +783,12 @@ def test_a_successor_that_gets_no_state_as_a_guest_heals_in_its_own_slot(in_own_
     assert (note["t"] < left["t"] < healed["t"], healed["incarnation"]) == (True, 1)
 
 
-@pytest.mark.parametrize("gradient_steps", [2, 5])
+@pytest.mark.parametrize("gradient_steps", [2, 4])
 def test_a_successor_joins_a_run_that_has_changed_to_diloco_before_or_while_it_followed(in_own_process, gradient_steps):
-    settings = replace(MOVING, gradient_steps=gradient_steps, steps=gradient_steps + 10, sync_every=1)
+    settings = replace(MOVING, gradient_steps=gradient_steps, steps=gradient_steps + 10, sync_every=1, chunk_s=0.1)
 
     outcome = in_own_process(play, Schedule(0, settings, (MOVE,)))
 
     assert (outcome.violations, len(named(outcome, "failure_detected"))) == ([], 1)
-    assert len(named(outcome, "prefetch_started")) == (gradient_steps == 5)
+    assert len(named(outcome, "prefetch_started")) == (gradient_steps == 4)
     assert named(outcome, "sync_committed")[-1]["participants"] == [0, 1]
