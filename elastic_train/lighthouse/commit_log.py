@@ -30,6 +30,7 @@ from elastic_train.lighthouse.members import (
     Verdict,
     Vote,
     is_guest,
+    own_slot,
 )
 
 logger = logging.getLogger(__name__)
@@ -111,9 +112,10 @@ class CommitLog:
 
     def report(self, holding: Holding) -> None:
         """Record what a replica holds: at the start of an epoch, and when that changes without an answer from here."""
-        member, last = holding.member, self._reports.get(holding.member)
-        self._count_on(member)
-        if holding.epoch != self.epoch or holding == last:
+        self._count_on(holding.member)
+        # A guest reports for its own slot, if the controller has told it to train: it needs a commit to get there.
+        member = Member(own_slot(holding.member.slot), holding.member.incarnation)
+        if holding.epoch != self.epoch or member not in self._replicas or holding == self._reports.get(member):
             return
         self._reports[member] = holding
         if self.unreported:

@@ -241,8 +241,16 @@ def test_a_question_of_an_earlier_epoch_must_be_asked_again():
 
 def test_an_epoch_does_not_wait_for_a_guest():
     log = holding(FIRST, START)
-    report(log, guest_slot(1), None)
-    vote(log, guest_slot(1), SECOND, FIRST, state_hash=None)
+    report(log, guest_slot(2), None)
+    vote(log, guest_slot(2), SECOND, FIRST, state_hash=None)
     kill(log, 0)
     report(log, 1, START)
     assert (log.head, holders(log)) == (START, [1])
+
+
+def test_a_guest_reports_for_its_own_slot_if_a_restarted_log_waits_for_that():
+    log = restarted(2)
+    report(log, 0, FIRST)
+    assert log.head is None
+    report(log, guest_slot(1), None)
+    assert (log.head, holders(log)) == (FIRST, [0])
