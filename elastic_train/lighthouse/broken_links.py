@@ -31,7 +31,7 @@ class BrokenLinks:
             group = largest_group({member.slot for member in replicas}, links, holders)
             self._chosen_for, self._cut_off_from = (replicas, holders), {}
             for one, other in links | {link[::-1] for link in links}:
-                if other in group and one != other and not is_guest(other):
+                if other in group and one != other and (is_guest(one) or not is_guest(other)):
                     self._cut_off_from.setdefault(one, set()).add(other)
         return self._cut_off_from.get(slot, set())
 

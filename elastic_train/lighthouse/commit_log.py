@@ -113,7 +113,7 @@ class CommitLog:
     def report(self, holding: Holding) -> None:
         """Record what a replica holds: at the start of an epoch, and when that changes without an answer from here."""
         self._count_on(holding.member)
-        # A guest reports for its own slot, if the controller has told it to train: it needs a commit to get there.
+        # A restarted log may wait for a successor that is still a guest. That stays one until a step has committed.
         member = Member(own_slot(holding.member.slot), holding.member.incarnation)
         if holding.epoch != self.epoch or member not in self._replicas or holding == self._reports.get(member):
             return

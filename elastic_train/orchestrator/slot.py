@@ -531,7 +531,9 @@ class ReplicaSlot:
         actor_group, started = self._hosts.actor_group, self._hosts.segments.incarnation
         assert actor_group is not None
         assert started is not None
-        self._run.ready_incarnations[self.slot] = incarnation.number
+        # A successor that is not let train makes no report, for which a restarted registry would wait.
+        if not (started.is_successor and run_attempt.is_closing):
+            self._run.ready_incarnations[self.slot] = incarnation.number
         self.apply(Trigger.READY)
         if started.joining:
             return await self._join(actor_group, late=False)

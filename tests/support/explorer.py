@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import logging
 import multiprocessing
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
+
+from scripts.explore.planted_bugs import planted
+from scripts.explore.world import simulator
 
 SEEDS_OF_CI = range(2000)
 """About four minutes on a fast core. Each run of CI plays the first half, and the others come in turn."""
@@ -23,3 +27,12 @@ def in_own_process() -> Iterator[Callable[..., Any]]:
     context.set_forkserver_preload(["tests.support.stages"])
     with context.Pool(1) as pool:
         yield lambda function, *arguments: pool.apply(function, arguments)
+
+
+def play(schedule, bug=None, stops=True, level=logging.WARNING):
+    with planted(bug), simulator(level) as playing:
+        return playing.play(schedule, stops_at_violation=stops)
+
+
+def named(outcome, name):
+    return [event for event in outcome.events if event["event"] == name]

@@ -172,21 +172,23 @@ class Connections:
             part.close()
 
     def plan_for_own_slot(self) -> None:
-        """As a guest whose predecessor has ended: have the next groups prepared for its own slot. Idempotent."""
-        if self._plans_as_guest:
-            self._plans_as_guest = False
-            self.group_planner = self.group_planner.renamed(self._own_member)
-
-    def take_own_slot(self) -> None:
-        """As a guest between two quorums: go on in its own slot. Peers that wait for the guest now wait for that."""
+        """As a guest whose predecessor has ended: ask for the next quorum in its own slot. Idempotent."""
+        if not self._plans_as_guest:
+            return
         if self.request.pending:
             # It has fetched from a peer that has stopped. The Lighthouse would answer that request for the guest.
             self.close_membership()
+        self._plans_as_guest = False
+        self.group_planner = self.group_planner.renamed(self._own_member)
+        # So the guest's heartbeat expires during its last step, and not while the peers wait.
+        self.request.rename(self._own_member)
+
+    def take_own_slot(self) -> None:
+        """As a guest between two quorums: go on in its own slot. Peers that wait for the guest now wait for that."""
         self.plan_for_own_slot()
         member = self.peers.member = self._own_member
         self.settings = replace(self.settings, slot=member.slot)
         self.held.rename(member)
-        self.request.rename(member)
         self.endpoint.rename(self.settings)
         self._register()
         self.group_planner.enter(JoinStage.ANNOUNCED if self.is_member else JoinStage.BUILDING)

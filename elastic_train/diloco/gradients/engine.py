@@ -518,7 +518,6 @@ class GradientEngine(OuterSync):
             while not (stays or self._changes_to_diloco(guest.heal.outer_step)):
                 if not (stays := is_done(guest)):
                     self._follow_peers(guest.heal, None)
-                    guest.check(self._quorum)
         except SyncFailed as error:
             self._sync_events.note(f"the successor of replica {own_slot(self._slot)} fetches its state later: {error}")
         finally:
@@ -541,6 +540,8 @@ class GradientEngine(OuterSync):
             if met.opening.is_participant:
                 self._quorum = met
                 return False
+            if self._guest is not None:
+                self._guest.check(met)
             self._follow_step(heal, met)
         elif self._changes_to_diloco(met.commit.outer_step):
             heal.restart(met.commit)

@@ -4,7 +4,7 @@ Only a member of the quorum gets each step's mean, without which a copy of the s
 one member. So the successor is a *guest* at first, in a slot that no replica has (``guest_slot``):
 
 1. It fetches the state as any joiner does (``piecewise_heal``), and then goes on applying each mean. It trains nothing,
-   votes for nothing, and holds no commit. Its failure costs the peers what that of any joiner does.
+   and holds no commit. Its failure costs the peers what that of any joiner does.
 2. The controller drains its predecessor, and tells the guest once that has ended.
 3. The guest has the group for its own slot prepared, and ends the standing quorum.
 4. It registers in its own slot, which ends the guest, and has the registry confirm its state. The peers wait for it in
@@ -35,13 +35,13 @@ class Guest:
         self._connections = connections
         self._group_polls: Iterator[bool] | None = None
 
-    def check(self, quorum: StandingQuorum | None) -> None:
-        """Raise SyncFailed if it must stop following, and leave the state to a heal in its own slot."""
+    def check(self, quorum: StandingQuorum) -> None:
+        """Raise SyncFailed if it must not follow this quorum's next step. It then heals in its own slot."""
         if self.heal.restarts > _MOST_RESTARTS:
             raise SyncFailed("it has missed too many steps")
         # The Lighthouse counts it beside its predecessor.
         min_replicas = self._connections.live.config.lighthouse.min_replicas
-        if quorum is not None and len({own_slot(member.slot) for member in quorum.members}) < min_replicas:
+        if len({own_slot(member.slot) for member in quorum.members}) < min_replicas:
             raise SyncFailed("fewer than lighthouse.min_replicas replicas are there")
 
     def poll_slot(self) -> bool:

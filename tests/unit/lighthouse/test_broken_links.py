@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_train.lighthouse.broken_links import largest_group
-from elastic_train.lighthouse.members import guest_slot
+from elastic_train.lighthouse.broken_links import BrokenLinks, largest_group
+from elastic_train.lighthouse.members import LinkReport, Member, guest_slot
 from tests.support.mutations import fuzz
 
 SLOTS = range(7)
@@ -79,3 +79,10 @@ def test_the_group_has_a_holder_and_no_broken_link_and_no_room_for_another(slots
 def test_no_replica_sits_out_for_guests():
     guests = guest_slot(0), guest_slot(1)
     assert largest_group({0, 1, *guests}, [(guest, 0) for guest in guests], {0, 1}) == {0, 1}
+
+
+def test_of_two_guests_without_a_link_one_sits_out():
+    links, first, second = BrokenLinks(), Member(guest_slot(0), 1), Member(guest_slot(1), 1)
+    links.record(LinkReport(first, 0, (second.slot,)))
+    members = {Member(0, 0), Member(1, 0), first, second}
+    assert [links.cut_off_from(guest.slot, members, {0, 1}) for guest in (first, second)] == [set(), {first.slot}]

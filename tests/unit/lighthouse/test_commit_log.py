@@ -251,6 +251,8 @@ def test_an_epoch_does_not_wait_for_a_guest():
 def test_a_guest_reports_for_its_own_slot_if_a_restarted_log_waits_for_that():
     log = restarted(2)
     report(log, 0, FIRST)
+    # It does not speak for its predecessor, which may have a later commit.
+    log.report(Holding(Member(guest_slot(1), 1), log.epoch, None))
     assert log.head is None
     report(log, guest_slot(1), None)
     assert (log.head, holders(log)) == (FIRST, [0])

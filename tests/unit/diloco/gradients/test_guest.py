@@ -1,4 +1,4 @@
-"""When a guest stops following. ``tests/unit/scripts/explore/test_world.py`` has its whole way."""
+"""When a guest stops following. ``tests/unit/scripts/explore/test_world_moves.py`` has its whole way."""
 
 from types import SimpleNamespace
 
@@ -20,9 +20,9 @@ def beside(slot):
 
 
 def test_it_gives_up_after_it_has_begun_anew_too_often():
-    guest_with(restarts=3).check(None)
+    guest_with(restarts=3).check(beside(0))
     with pytest.raises(SyncFailed, match="missed too many steps"):
-        guest_with(restarts=4).check(None)
+        guest_with(restarts=4).check(beside(0))
 
 
 def test_it_counts_for_min_replicas_only_in_place_of_its_predecessor():
