@@ -360,7 +360,9 @@ def test_a_run_goes_from_2_to_6_to_3_replicas_and_ends_the_jobs_of_those_that_go
 def test_before_a_jobs_time_limit_its_successor_starts_while_it_still_trains(
     slurm: SlurmTestbed, start_run: Callable[..., LaunchedRun]
 ) -> None:
-    run = start_run(*RUN, *LOGS_SAMPLES, "--scheduler.slurm.time_limit", "4", "--recovery.preemption_grace_s", "5")
+    limit = ("--scheduler.slurm.time_limit", "4", "--recovery.preemption_grace_s", "5")
+    # Slow steps leave the cores to other tests during the three minutes of waiting.
+    run = start_run(*RUN, *LOGS_SAMPLES, *limit, "--debug.min_step_s", "0.3")
     wait_for_joint_commit(run)
     old_jobs = [job_of(slurm, replica) for replica in (0, 1)]
     run.wait_for_event("successor_requested", CHANGE_S)
