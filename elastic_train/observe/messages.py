@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import math
 import shlex
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import PurePath
@@ -196,9 +196,14 @@ def training_figures(run_state: RunState) -> str:
     return ", ".join(parts)
 
 
-def origin(source: str, donors: Iterable[int]) -> str:
-    """Describe where a state came from."""
-    return "its host's memory, confirmed by the sync coordinator" if source == "memory" else slots(donors)
+def origin(slot: int, source: str, donors: Collection[int]) -> str:
+    """Describe where the state of a slot's replica came from."""
+    if source == "memory":
+        return "its host's memory, confirmed by the sync coordinator"
+    if slot not in donors:
+        return slots(donors)
+    peers = [donor for donor in donors if donor != slot]
+    return f"its predecessor and {slots(peers)}" if peers else "its predecessor"
 
 
 def replica_count(count: int) -> str:
@@ -387,12 +392,22 @@ def is_detail(event: Record, run_state: RunState) -> bool:
     return event["event"] in _DETAILS
 
 
+def _is_of_successor(event: Record, run_state: RunState) -> bool:
+    """Return whether an incarnation has logged the event while its predecessor still trained."""
+    recovery = run_state.recovery(event["replica"], event.get("incarnation", 0))
+    return recovery is not None and recovery.is_drain and event["t"] < recovery.t_origin
+
+
+def _subject(event: Record, run_state: RunState) -> str:
+    return "the successor of " * _is_of_successor(event, run_state) + f"replica {event['replica']}"
+
+
 def _since_failure(event: Record, run_state: RunState) -> str | None:
     """Describe the time since the replica's failure or drain; None if it had none, or that recovery is over."""
     recovery = run_state.recovery(event["replica"], event.get("incarnation", 0))
     if recovery is None or recovery.is_over_before(event["t"]) or recovery.has_failed_before(event["t"]):
         return None
-    if recovery.is_drain and event["t"] < recovery.t_origin:
+    if _is_of_successor(event, run_state):
         return f"{seconds(recovery.t_origin - event['t'])} before it left"
     return f"{seconds(event['t'] - recovery.t_origin)} after {'it left' if recovery.is_drain else 'its failure'}"
 
@@ -422,18 +437,18 @@ def awaited_words(awaited: str) -> str:
 
 
 def _wait_started(event: Record, run_state: RunState) -> str | None:
-    if event["what"] == IMPORT_WAIT:
+    if event["what"] == IMPORT_WAIT and not _is_of_successor(event, run_state):
         waiting = sum(wait.what == IMPORT_WAIT for view in run_state.replicas.values() for wait in view.waits)
         return "PyTorch is still being imported" if waiting == 1 else None
     reason_text = f": {event['reason']}" if event.get("reason") else ""
-    return f"replica {event['replica']} waits for {awaited_words(event['what'])}{reason_text}"
+    return f"{_subject(event, run_state)} waits for {awaited_words(event['what'])}{reason_text}"
 
 
 def _wait_ended(event: Record, run_state: RunState) -> str | None:
     if event["what"] == IMPORT_WAIT:
         return None
     duration_text = f" after {seconds(event['duration_s'])}" if "duration_s" in event else ""
-    return f"replica {event['replica']} no longer waits for {awaited_words(event['what'])}{duration_text}"
+    return f"{_subject(event, run_state)} no longer waits for {awaited_words(event['what'])}{duration_text}"
 
 
 def waits(run_state: RunState, now: float | None) -> list[str]:
@@ -498,7 +513,8 @@ def _prefetch_started(event: Record, run_state: RunState) -> str:
 
 def _donor_selected(event: Record, run_state: RunState) -> str:
     step_text = _at(_step_of(event, run_state), "of")
-    return f"replica {event['replica']} gets the state{step_text} from {slots(event['donors'])}"
+    source = origin(event["replica"], "peers", event["donors"])
+    return f"{_subject(event, run_state)} gets the state{step_text} from {source}"
 
 
 def _transfer_progress(event: Record, run_state: RunState) -> str:
@@ -509,7 +525,8 @@ def _transfer_progress(event: Record, run_state: RunState) -> str:
 def _heal_finished(event: Record, run_state: RunState) -> str:
     if is_own_state(event):
         return f"replica {event['replica']} got no state from a peer, and goes on from its own last sync"
-    text = f"replica {event['replica']} has its state from {origin(event.get('source', ''), event['donors'])}"
+    source = origin(event["replica"], event.get("source", ""), event["donors"])
+    text = f"replica {event['replica']} has its state from {source}"
     if event.get("bytes") and "duration_s" in event:
         text += f": {size(event['bytes'])} in {seconds(event['duration_s'])}"
     return text

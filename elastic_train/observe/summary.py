@@ -126,7 +126,7 @@ def _cost(recovery: Recovery, run_state: RunState) -> str:
     else:
         text = f"it trained again after {messages.seconds(recovery.recovered_s)}"
         if recovery.t_healed is not None:
-            text += f", with the state from {messages.origin(recovery.source, recovery.donors)}"
+            text += f", with the state from {messages.origin(recovery.replica, recovery.source, recovery.donors)}"
     waited_s = max(recovery.outage_wait_s or 0.0, recovery.survivor_wait_s or 0.0)
     if waited_s >= _NOTABLE_WAIT_S:
         text += f"; the others waited up to {messages.seconds(waited_s)} at a sync"

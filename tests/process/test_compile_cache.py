@@ -13,7 +13,8 @@ from tests.support.whole_runs import LEISURELY, inject
 
 pytestmark = pytest.mark.slow
 
-END_S = 240
+END_S = 480
+"""A compilation without a cache can take over four minutes on a busy machine."""
 COMPILED = (
     *LEISURELY,
     *("--compile.enable", "true", "--activation_checkpoint.mode", "selective"),

@@ -323,7 +323,9 @@ def _failure(recovery: Recovery, run: Run) -> dict[str, str]:
         "clock": messages.time_of_day(run.history.clock_t(recovery.t_origin)),
         "message": messages.failure_message(recovery),
         "injected": "(injected)" * bool(recovery.fault),
-        "state": "" if recovery.t_healed is None else messages.origin(recovery.source, recovery.donors),
+        "state": ""
+        if recovery.t_healed is None
+        else messages.origin(recovery.replica, recovery.source, recovery.donors),
         "back": "not back" if back is None else messages.seconds(back),
     }
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from elastic_train.event_types import IMPORT_WAIT
 from elastic_train.events import Record
 from elastic_train.observe import invariants, messages, vocabulary
 from elastic_train.observe.history import RunHistory, active
@@ -175,6 +176,23 @@ def test_the_early_events_of_a_successor_keep_their_times(tmp_path: Path) -> Non
     assert (history.run_state.wall_s(), history.clock_shifts) == (301, [])
     assert list(history.run_state.recoveries[0].phases().values()) == [0, 0, 0, 1]
     assert "replica 1 has processes again, 4 min 54 s before it left" in [m.text for m in history.event_messages]
+
+
+def test_the_messages_tell_a_successor_from_its_predecessor(tmp_path: Path) -> None:
+    log = [
+        *resized_events(upto=2.0),
+        event(5.0, "successor_started", 1, hosts=["node-9"]),
+        event(300.0, "failure_detected", 1, cause="preempted", error="it was asked to leave, from outside"),
+        event(300.0, "restart_scheduled", 1, 1, level="reallocate"),
+        event(6.0, "wait_started", 1, 1, what=IMPORT_WAIT),
+        event(301.0, "heal_finished", 1, 1, source="peers", donors=[0, 1], outer_step=4),
+        event(302.0, "wait_started", 1, 1, what=IMPORT_WAIT),
+    ]
+    texts = [message.text for message in RunHistory.of(folder_of(tmp_path, log)).event_messages]
+
+    assert [text for text in texts if "successor of" in text] == [f"the successor of replica 1 waits for {IMPORT_WAIT}"]
+    assert "replica 1 has its state from its predecessor and replica 0" in texts
+    assert messages.origin(1, "peers", [1]) == "its predecessor"
 
 
 def test_a_saved_state_has_the_changes(tmp_path: Path) -> None:
