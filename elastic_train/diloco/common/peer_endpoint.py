@@ -86,6 +86,7 @@ class PeerEndpoint:
     def rename(self, settings: EngineSettings) -> None:
         """Report the progress so far for another slot. It counts there from the next ``register_within`` on."""
         self._settings, self._is_registered = settings, False
+        # A guest that could not follow has left the guest slot, but joins in this one.
         self._reported = self._progress = self._progress._replace(left=False)
         if self._replica_group.rank == 0:
             self._registry.report_progress(settings.slot, self._progress)

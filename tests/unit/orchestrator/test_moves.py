@@ -391,6 +391,23 @@ def test_the_end_of_the_run_gives_the_hosts_of_a_successor_back(tmp_path: Path, 
     play(scenario)
 
 
+@pytest.mark.parametrize("is_closing", [False, True])
+def test_a_restarted_registry_awaits_a_successor_only_if_it_was_let_train(tmp_path: Path, is_closing: bool) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path) as scene:
+            await hold_successor(scene)
+            scene.end_training(0, KILLED)
+            await until(lambda: scene.scheduler.used == {"b", "c"})
+            scene.run.run_attempt.is_closing = is_closing
+            scene.may_start.set()
+            await until(lambda: ("replica_ready", 1) in scene.story(0, "replica_ready"))
+            await scene.settle()
+            assert ("train" in scene.on("c").calls) != is_closing
+            assert (scene.run.ready_incarnations.get(0) == 1) != is_closing
+
+    play(scenario)
+
+
 @pytest.mark.parametrize("reason", ["drain", "their hosts are emptied"])
 def test_two_replicas_that_move_leave_one_after_the_other(tmp_path: Path, reason: str) -> None:
     async def scenario() -> None:
@@ -492,7 +509,12 @@ def test_the_last_holder_with_a_successor_waits_for_a_peers_hosts_until_the_time
             await until(lambda: scene.scheduler.waiting == ["replica_1"] and scene.host_of(1) is None)
             scene.may_start.set()
             assert await draining(scene) == []
-            scene.clock.advance(TIMEOUT_S)
+            scene.clock.advance(TIMEOUT_S - 1)
+            if reason != "time_limit":
+                # Asking again does not prolong the wait.
+                await scene.drain(0, "a" if reason == "host" else None)
+            assert await draining(scene) == []
+            scene.clock.advance(1)
             assert await draining(scene) == ([0] if restores or reason == "drain" else [])
 
     play(scenario)
