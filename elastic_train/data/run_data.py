@@ -110,7 +110,8 @@ def _wanted_shards(config: RunConfig, *, is_streamed: bool) -> int:
     """Return enough shards for the most replicas, unless the user has chosen only the number of shards."""
     named, orchestrator = config.training.dataloader.virtual_shards, config.orchestrator
     is_chosen = named != DataLoaderConfig().virtual_shards or config.diloco.keeps_batch_after(config.training.steps - 1)
-    if orchestrator.max_replicas == orchestrator.replicas or (is_chosen and orchestrator.max_replicas is None):
+    can_grow = config.diloco.traits.uses_registry and orchestrator.max_replicas != orchestrator.replicas
+    if not can_grow or (is_chosen and orchestrator.max_replicas is None):
         return named
     # Shards of a stream that share a file each download all of it.
     per_reader = 1 if is_streamed else _SHARDS_PER_READER

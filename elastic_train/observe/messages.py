@@ -394,8 +394,10 @@ def is_detail(event: Record, run_state: RunState) -> bool:
 
 def _is_of_successor(event: Record, run_state: RunState) -> bool:
     """Return whether an incarnation has logged the event while its predecessor still trained."""
-    recovery = run_state.recovery(event["replica"], event.get("incarnation", 0))
-    return recovery is not None and recovery.is_drain and event["t"] < recovery.t_origin
+    if run_state.changes.successors.get(event["replica"]) != event.get("incarnation", 0):
+        return False
+    recovery = run_state.recovery(event["replica"], event["incarnation"])
+    return recovery is not None and event["t"] < recovery.t_origin
 
 
 def _subject(event: Record, run_state: RunState) -> str:
@@ -407,9 +409,10 @@ def _since_failure(event: Record, run_state: RunState) -> str | None:
     recovery = run_state.recovery(event["replica"], event.get("incarnation", 0))
     if recovery is None or recovery.is_over_before(event["t"]) or recovery.has_failed_before(event["t"]):
         return None
+    end = "it left" if recovery.is_drain else "its failure"
     if _is_of_successor(event, run_state):
-        return f"{seconds(recovery.t_origin - event['t'])} before it left"
-    return f"{seconds(event['t'] - recovery.t_origin)} after {'it left' if recovery.is_drain else 'its failure'}"
+        return f"{seconds(recovery.t_origin - event['t'])} before {end}"
+    return f"{seconds(event['t'] - recovery.t_origin)} after {end}"
 
 
 def _failure_detected(event: Record, run_state: RunState) -> str | None:
@@ -508,10 +511,16 @@ def _compiled(event: Record, run_state: RunState) -> str | None:
 
 
 def _prefetch_started(event: Record, run_state: RunState) -> str:
-    return f"{_donor_selected(event, run_state)}, while it starts"
+    return f"{_gets_state(event, run_state)}, while it starts"
 
 
-def _donor_selected(event: Record, run_state: RunState) -> str:
+def _donor_selected(event: Record, run_state: RunState) -> str | None:
+    # A replica that goes back to its own last sync names itself. The line of heal_finished says so.
+    is_own = set(event["donors"]) == {event["replica"]} and not _is_of_successor(event, run_state)
+    return None if is_own else _gets_state(event, run_state)
+
+
+def _gets_state(event: Record, run_state: RunState) -> str:
     step_text = _at(_step_of(event, run_state), "of")
     source = origin(event["replica"], "peers", event["donors"])
     return f"{_subject(event, run_state)} gets the state{step_text} from {source}"

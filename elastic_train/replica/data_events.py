@@ -25,6 +25,7 @@ class DataEvents:
         self._names = names_of(context.config, self._loader.sources)
         if counts_data:
             self._loader.on_repeat = lambda source: events.emit("data_repeats", source=self._names[source])
+        context.live.listeners.append(self._note_replicas_without_data)
 
     def log_plan(self) -> None:
         """Log what is held out, the epochs to come, and the notes on the records. Call it before the first sample."""
@@ -59,6 +60,17 @@ class DataEvents:
             for name, progress, tokens in zip(self._names, self._loader.progress(), to_come, strict=True)
         ]
         context.sync_events.emit("data_read", outer_step=outer_step, sources=sources, once=["data_read", outer_step])
+
+    def _note_replicas_without_data(self) -> None:
+        """The controller has checked the number of shards, but only a reader knows how many have documents."""
+        live = self._context.live
+        slots = live.data_slots(live.schedule.start(live.revision.outer_step))
+        if (room := len(self._loader.owners.with_quota(slots))) < len(slots):
+            note = (
+                f"the smallest source has documents for only {room} of the {len(slots)} replicas, so the others "
+                f"train nothing: `elastic-train scale --replicas {room}` gives their hosts back"
+            )
+            self._context.sync_events.note_once(note, live.schedule.first, note)
 
 
 def _rounded(epochs: float) -> float:

@@ -56,6 +56,8 @@ class ChangeTracker:
         """By number."""
         self.moving: set[int] = set()
         """The replicas that have asked for a successor, and are not on their next hosts yet."""
+        self.successors: dict[int, int] = {}
+        """By replica, the latest incarnation that has started as a successor."""
         self._first_replicas = replicas
         self._slopes: list[_Slope] = []
         self._start_revision = 0

@@ -366,6 +366,9 @@ class RunState:
     def _on_successor_requested(self, t: float, event: Record) -> None:
         self.changes.moving.add(event["replica"])
 
+    def _on_successor_started(self, t: float, event: Record) -> None:
+        self.changes.successors[event["replica"]] = event.get("incarnation", 0) + 1
+
     def _on_replica_added(self, t: float, event: Record) -> None:
         is_unknown = event["replica"] not in self._slots
         slot = self._ensure_slot(event["replica"])
@@ -533,7 +536,10 @@ class RunState:
         self.changes.moving.discard(event["replica"])
 
     def _on_donor_selected(self, t: float, event: Record) -> None:
-        self._recoveries.update(self._key(event), donors=distinct(event["donors"]))
+        recovery, donors = self.recovery(*self._key(event)), distinct(event["donors"])
+        # Only the end of the heal tells a replica's own state from its predecessor's.
+        if recovery is not None and not recovery.is_over_before(t) and donors != (recovery.replica,):
+            self._recoveries.update(self._key(event), donors=donors)
 
     def _on_heal_finished(self, t: float, event: Record) -> None:
         slot, is_current = self._enter_incarnation(event)

@@ -122,6 +122,8 @@ class FaultInjector:
             process for process in processes_on(run.controller.host) if process.name.startswith("lighthouse")
         ]
         match fault.kind:
+            case Kind.DRAIN if fault.names_host and (rank := self._ranks.get((fault.slot, fault.rank))) is not None:
+                run.request("drain", host=rank.process.host)
             case Kind.DRAIN:
                 run.request("drain", replica=fault.slot)
             case Kind.SCALE:

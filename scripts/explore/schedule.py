@@ -107,6 +107,8 @@ class Fault:
     rank: int = 0
     hits_predecessor: bool = False
     """Whether it strikes the slot's incarnation before the newest, which trains on during a move."""
+    names_host: bool = False
+    """Whether a drain is asked for by a host of the replica, and not by its number."""
     seconds: float = 0.0
     """How long it lasts."""
     peers: tuple[int, ...] = ()
@@ -264,6 +266,8 @@ def draw(seed: int) -> Schedule:
         )
         earlier, drawer = faults[: chance.choice((0, 2, len(faults)))], _FaultDrawer(chance, settings)
         faults = [*drawer.draw_move()] if moves else [*earlier, *drawer.draw_requests()]
+    if settings.hosts and seed // 6 % 2:
+        faults = [replace(fault, names_host=fault.kind is Kind.DRAIN) for fault in faults]
     return Schedule(seed, settings, tuple(faults))
 
 

@@ -18,11 +18,12 @@ from elastic_train.orchestrator.scheduler.skypilot.queue import SkypilotQueue, t
 from scripts.testbed.launched_run import LaunchedRun
 from scripts.testbed.skypilot import INFRA, SkypilotTestbed
 from scripts.testbed.slurm import TestbedFailed
+from tests.process.resizing import ask, wait_until_done
 from tests.support.event_logs import check_invariants, named
 from tests.support.paths import ROOT
 from tests.support.skipping import skip_outside_ci
 from tests.support.waiting import wait_until
-from tests.support.whole_runs import as_flags
+from tests.support.whole_runs import as_flags, wait_for_joint_commit
 
 WAIT_S = 300
 
@@ -102,9 +103,7 @@ def test_a_job_gets_a_fallback_and_its_files_and_an_impossible_one_is_refused(
     sky.inside(sky.slurm.wait_until_idle, WAIT_S)
 
 
-@pytest.mark.timeout(3 * WAIT_S)
-@pytest.mark.extended
-def test_a_run_loses_a_host_gets_another_and_leaves_that_in_order(sky: SkypilotTestbed, tmp_path: Path) -> None:
+def launch(sky: SkypilotTestbed, run_dir: Path, replicas: int) -> LaunchedRun:
     settings = {
         "scheduler.kind": "skypilot",
         "scheduler.poll_s": "40",
@@ -113,14 +112,42 @@ def test_a_run_loses_a_host_gets_another_and_leaves_that_in_order(sky: SkypilotT
         "scheduler.skypilot.cpus": "2",
         "scheduler.skypilot.memory": "2",
         "orchestrator.advertise_host": sky.slurm.address,
-        "orchestrator.replicas": "2",
+        "orchestrator.replicas": str(replicas),
         "training.steps": "100000",
         "diloco.sync_every": "3",
         "debug.min_step_s": "1",
         "recovery.standby": "false",
     }
-    flags = as_flags(settings)
-    with LaunchedRun("llama3_tiny.toml", tmp_path / "run", flags, prefix=sky.prefix) as run:
+    return LaunchedRun("llama3_tiny.toml", run_dir, as_flags(settings), prefix=sky.prefix)
+
+
+@pytest.mark.timeout(3 * WAIT_S)
+@pytest.mark.extended
+def test_a_run_gains_a_replica_and_takes_its_cluster_down_when_it_shrinks(sky: SkypilotTestbed, tmp_path: Path) -> None:
+    def jobs() -> list[str]:
+        return sky.inside(sky.slurm.slurm, "squeue", "--noheader", "--format=%i").split()
+
+    with launch(sky, tmp_path / "run", replicas=1) as run:
+        run.wait_for_event("sync_committed", WAIT_S)
+        first_jobs = jobs()
+        wait_for_joint_commit(run, wait_until_done(run, ask(run, "scale", "--replicas", "2")))
+        assert (len(first_jobs), len(jobs())) == (1, 2)
+
+        shrunk = wait_until_done(run, ask(run, "scale", "--replicas", "1"))
+        wait_until(lambda: jobs() == first_jobs, within_s=WAIT_S)
+        wait_for_joint_commit(run, shrunk, slots=[0])
+        assert named(run, "failure_detected") == []
+
+        run.process.terminate()
+        assert run.wait(WAIT_S) == 130, run.tail()
+        check_invariants(run)
+    sky.inside(sky.slurm.wait_until_idle, WAIT_S)
+
+
+@pytest.mark.timeout(3 * WAIT_S)
+@pytest.mark.extended
+def test_a_run_loses_a_host_gets_another_and_leaves_that_in_order(sky: SkypilotTestbed, tmp_path: Path) -> None:
+    with launch(sky, tmp_path / "run", replicas=2) as run:
 
         def hosts(replica: int) -> list[str]:
             granted = named(run, "allocation_granted", replica=replica)

@@ -102,9 +102,14 @@ def test_the_page_follows_the_log_and_its_buttons_send_requests(page: Page, run:
         page.get_by_role("button", name="Drain replica 2").click()
         page.get_by_role("button", name="Drain", exact=True).click()
         expect(page.locator("#reply")).to_have_text("drain it is")
+        page.get_by_role("button", name="Drain replica 1").click()
+        page.get_by_label("Move").select_option(label="all replicas on node-1")
+        with page.expect_response("**/api/control"):
+            page.get_by_role("button", name="Drain", exact=True).click()
     assert run.requests == [
         {"op": "inject", "replica": 1, "rank": 0, "kind": "hang", "point": "step"},
         {"op": "drain", "replica": 2},
+        {"op": "drain", "host": "node-1"},
     ]
 
 

@@ -307,6 +307,8 @@ def _validate_request(body: Any) -> dict[str, Any]:
     fields = _REQUESTS.get(str(body.get("op"))) if isinstance(body, dict) else None
     if fields is None:
         raise ValueError(f"op must be one of: {', '.join(_REQUESTS)}")
+    if body["op"] == "drain" and "replica" not in body and "host" in body:
+        fields = {"host": str}
     for name, kind in fields.items():
         if type(body.get(name)) is not kind:
             raise ValueError(f"{body['op']} takes {name}, of type {kind.__name__}")

@@ -376,12 +376,20 @@ def test_a_new_run_has_shards_for_its_most_replicas_unless_only_their_number_is_
     assert [source.shards for source in pin_data(config).training] == [shards] * 2
 
 
-@pytest.mark.parametrize(("gradient_steps", "shards"), [(None, 64), (2, 384)])
-def test_a_batch_that_stays_the_same_to_the_end_needs_no_further_shards(root, gradient_steps, shards):
+@pytest.mark.parametrize(
+    ("diloco", "shards"),
+    [
+        ({"averaging": "gradients"}, 64),
+        ({"averaging": "gradients", "gradient_steps": 2}, 384),
+        ({"engine": "torchft"}, 64),
+    ],
+    ids=str,
+)
+def test_a_run_whose_batch_can_never_grow_needs_no_further_shards(root, diloco, shards):
     config = replace(
         mixture(root, shards=64, web=1.0),
         orchestrator=OrchestratorConfig(replicas=4, procs_per_replica=8),
-        diloco=DilocoConfig(averaging="gradients", gradient_steps=gradient_steps),
+        diloco=DilocoConfig(**diloco),
     )
     assert [source.shards for source in pin_data(config).training] == [shards]
 

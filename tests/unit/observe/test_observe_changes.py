@@ -195,6 +195,40 @@ def test_the_messages_tell_a_successor_from_its_predecessor(tmp_path: Path) -> N
     assert messages.origin(1, "peers", [1]) == "its predecessor"
 
 
+def test_a_successor_is_recognized_after_a_crash_of_its_predecessor(tmp_path: Path) -> None:
+    log = [
+        *resized_events(upto=2.0),
+        event(5.0, "successor_started", 1, hosts=["node-9"]),
+        event(300.0, "failure_detected", 1, cause="signal", signal="SIGKILL"),
+        event(300.0, "restart_scheduled", 1, 1, level="reallocate"),
+        event(6.0, "procs_started", 1, 1, pids=[7]),
+        event(7.0, "donor_selected", 1, 1, donors=[1], outer_step=0),
+    ]
+    *_, started, selected = RunHistory.of(folder_of(tmp_path, log)).event_messages
+
+    assert started.text == "replica 1 has processes again, 4 min 54 s before its failure"
+    assert re.fullmatch("the successor of replica 1 gets the state.* from its predecessor", selected.text)
+
+
+@pytest.mark.parametrize("has_trained", [True, False])
+def test_a_replica_that_goes_back_to_its_own_sync_has_no_predecessor(tmp_path: Path, has_trained: bool) -> None:
+    log = [
+        *resized_events(upto=2.0),
+        event(3.0, "failure_detected", 1, cause="signal", signal="SIGKILL"),
+        event(4.0, "donor_selected", 1, 1, donors=[0], outer_step=1),
+        event(4.5, "heal_finished", 1, 1, source="peers", donors=[0], outer_step=1),
+        event(4.6, "joined", 1, 1, inner_step=10, outer_step=1),
+        *[event(5.0, "first_step", 1, 1, inner_step=11)] * has_trained,
+        event(9.0, "donor_selected", 1, 1, donors=[1], outer_step=2),
+        event(9.0, "heal_finished", 1, 1, source="memory", donors=[1], outer_step=2),
+    ]
+    texts = [message.text for message in RunHistory.of(folder_of(tmp_path, log)).event_messages]
+
+    assert texts[-1] == "replica 1 got no state from a peer, and goes on from its own last sync"
+    assert [text for text in texts if "predecessor" in text] == []
+    assert RunState.of(log).recovery(1, 1).donors == (0,)
+
+
 def test_a_saved_state_has_the_changes(tmp_path: Path) -> None:
     log_cache.save(tmp_path, RunState.of(resized_events(upto=40.0)), log_cache.Bookmark())
     run_state, _ = log_cache.load(tmp_path, RunState) or (RunState(), None)

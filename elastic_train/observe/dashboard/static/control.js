@@ -21,6 +21,7 @@ export class Control {
   #token;
   #offered = null;
   #replicas = 1;
+  #views = [];
 
   constructor() {
     const given = new URLSearchParams(location.hash.slice(1)).get("token");
@@ -51,6 +52,7 @@ export class Control {
 
   draw(model) {
     this.#replicas = model.slots.length;
+    this.#views = model.run.replicas;
     at("run-acts").hidden = !this.#offered || !model.lives;
   }
 
@@ -83,8 +85,12 @@ export class Control {
   }
 
   async #drain(replica) {
-    const text = "It leaves at its next sync, so no step is lost, and is started again: on another host, if the scheduler has one.";
-    if (await this.#confirm(`Drain replica ${replica}`, text, "Drain")) await this.#request({ op: "drain", replica });
+    const text = "It trains on until a successor is ready on other hosts, and then leaves at a sync. If the scheduler has no other hosts for it, it leaves first and is started again.";
+    const hosts = this.#views.find((view) => view.slot === replica).hosts.filter((host) => host !== "localhost");
+    const scope = field("Move", "select", { name: "host" });
+    scope.lastChild.append(new Option("only this replica", ""), ...hosts.map((host) => new Option(`all replicas on ${host}`, host)));
+    const asked = await this.#confirm(`Drain replica ${replica}`, text, "Drain", hosts.length ? [scope] : []);
+    if (asked) await this.#request(asked.host ? { op: "drain", host: asked.host } : { op: "drain", replica });
   }
 
   #confirm(title, text, yes, fields = [], isHarmful = false) {

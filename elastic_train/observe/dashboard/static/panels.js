@@ -180,13 +180,20 @@ export function drawRecoveries(model, all) {
   write(at("more"), `Show the last ${latest.length}`);
 }
 
+// Like `messages.origin`.
+function origin({ replica, source, donors }) {
+  if (source === "memory") return "state from its host's memory";
+  const peers = donors.filter((donor) => donor !== replica);
+  const names = [donors.includes(replica) ? "its predecessor" : "", peers.length ? replicas(peers) : ""].filter(Boolean);
+  return names.length ? `state from ${names.join(" and ")}` : "";
+}
+
 function recoveryItem(recovery, model, longest) {
   const item = make("li"), summary = make("div", "", "what"), phaseBar = make("div", "", "way");
   const cause = recovery.is_drain ? "drained" : recovery.cause === "signal" ? `killed by ${recovery.detail}` : recovery.detail || recovery.cause.replaceAll("_", " ");
   const host = ["", "localhost"].includes(recovery.host) ? "" : ` on ${recovery.host}`;
   summary.append(make("span", `Replica ${recovery.replica}${host}: ${cause}`));
-  const from = recovery.source === "memory" ? "state from its host's memory" : recovery.donors.length ? `state from ${replicas(recovery.donors)}` : "";
-  const notes = [recovery.record ? `while it read ${recovery.record}` : "", recovery.fault ? "injected" : "", from, recovery.bytes ? `${size(recovery.bytes)} in ${seconds(recovery.heal_s ?? 0)}` : ""];
+  const notes = [recovery.record ? `while it read ${recovery.record}` : "", recovery.fault ? "injected" : "", origin(recovery), recovery.bytes ? `${size(recovery.bytes)} in ${seconds(recovery.heal_s ?? 0)}` : ""];
   summary.append(make("small", notes.filter(Boolean).join(", ")));
   let before = 0;
   const milestones = [];

@@ -230,6 +230,7 @@ def test_control_requests_need_the_token(run_dir: Path) -> None:
             {"op": "drain"},
             {"op": "drain", "replica": "0"},
             {"op": "drain", "replica": True},
+            {"op": "drain", "host": None},
             [],
         ]
         for wrong in refused:

@@ -8,9 +8,11 @@ from unittest.mock import patch
 import pytest
 
 from elastic_train.config.live import with_settings
+from elastic_train.data.shards.opening import ShardSamples
 from elastic_train.diloco.gradients.donor import PieceDonor
 from elastic_train.lighthouse.members import is_guest
 from scripts.explore.schedule import Fault, Kind, Schedule, Settings
+from scripts.explore.stand_ins import model
 from tests.support.explorer import named, play
 
 pytestmark = pytest.mark.slow
@@ -43,8 +45,36 @@ def play_with_min_replicas(schedule):
         return play(schedule)
 
 
+def play_with_three_filled_shards(schedule):
+    def three_filled(**fields):
+        return ShardSamples(**fields | {"filled": 3})
+
+    with patch.object(model, "ShardSamples", three_filled):
+        return play(schedule)
+
+
 def steps_alone(outcome):
     return sum(e.get("commits", 1) for e in named(outcome, "sync_committed") if e["participants"] == [0])
+
+
+def test_a_drain_by_one_of_its_hosts_moves_the_whole_replica(in_own_process):
+    schedule = Schedule(0, replace(MOVING, ranks=2, hosts=2), (replace(MOVE, names_host=True, rank=1),))
+    outcome = in_own_process(play, schedule)
+
+    assert [(event["replica"], event["reason"]) for event in named(outcome, "successor_requested")] == [(1, "host")]
+    old, new = (set(event["hosts"]) for event in named(outcome, "allocation_granted") if event["replica"] == 1)
+    assert (outcome.violations, len(new - old), steps_alone(outcome)) == ([], 2, 1)
+
+
+def test_replicas_for_which_a_source_has_no_documents_left_get_a_note(in_own_process):
+    schedule = Schedule(0, Settings(room=2, steps=24), (Fault(kind=Kind.SCALE, value=4, outer_step=0),))
+    outcome = in_own_process(play_with_three_filled_shards, schedule)
+
+    notes = [event["text"] for event in named(outcome, "note") if "train nothing" in event["text"]]
+    assert outcome.violations == []
+    assert {event["replica"] for event in named(outcome, "sync_committed") if event["tokens"]} == {0, 1, 2}
+    assert len(notes) == 1
+    assert "only 3 of the 4 replicas" in notes[0]
 
 
 @pytest.mark.parametrize("settings", [{"has_frozen": True}, {"ranks": 2, "hosts": 2, "grace_s": 0.3}], ids=str)
