@@ -89,13 +89,16 @@ def check_samples(run_dir: Path, other_run_dir: Path | None) -> int:
     samples are as many as the tokens of all commits and catch-ups; the replicas that committed all that they drew
     have no sample in common; and a replica that trained to the end has trained on what it drew, no less and no more.
 
+    A run that was resumed, or has gone back to a checkpoint by itself, is checked only from that checkpoint on. For
+    what came before a resume, check the earlier run's folder.
+
     Given the folder of another run with the same data (one without kills, say), both are checked, and each sample must
     be the same in both.
 
-    Prints one JSON object: runs (of each: run_dir, outer_step, samples and tokens that are in its last checkpoint,
-    draws, drawn_again, untold: outer steps and slots of replicas that ended before they could log how many tokens they
-    gave), compared (samples that both runs drew; null for one run), failed (what is wrong, one sentence each; empty if
-    nothing is).
+    Prints one JSON object: runs (of each: run_dir, outer_step of its last checkpoint, samples and tokens of that
+    which were checked, earlier_samples which were not, draws, drawn_again, untold: outer steps and slots of replicas
+    that ended before they could log how many tokens they gave), compared (samples that both runs drew; null for one
+    run), failed (what is wrong, one sentence each; empty if nothing is).
 
     Exit code 0: nothing is wrong; 1: something is; 2: wrong use; 130: interrupted.
     """
@@ -140,6 +143,7 @@ def figures(run: SampledRun) -> dict[str, Any]:
         "outer_step": run.outer_step,
         "samples": run.samples,
         "tokens": run.samples * run.seq_len,
+        "earlier_samples": sum(run.first),
         "draws": len(run.draws),
         "drawn_again": len(run.draws) - len(run.hashes),
         "untold": sorted(tokens_of(run.events, run.outer_step).unlogged),

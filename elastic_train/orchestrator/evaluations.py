@@ -284,7 +284,7 @@ class Evaluations:
 
     def _report_superseded(self) -> None:
         for outer_step, slot in self._ledger.drop_superseded().items():
-            self._report(outer_step, f"replica {slot} was lost, and a later step stands in for it")
+            self._report(outer_step, f"replica {slot} ended first, and a later step stands in for it")
 
     def _report(self, outer_step: int, reason: str) -> None:
         self._log.emit(

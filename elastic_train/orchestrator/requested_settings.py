@@ -23,6 +23,7 @@ from elastic_train.config.live import (
 )
 from elastic_train.config.load import flag_value, read_flags
 from elastic_train.config.mixture import SOURCES, source_names
+from elastic_train.replica.checkpoint.storage import FIXED_KEYS
 
 OFF = "off"
 """The value that takes ``diloco.grace_s`` or the planned intervals away, since TOML has none for that."""
@@ -69,9 +70,11 @@ def requested_settings(
 def _refusal(key: str) -> str:
     if key == REPLICAS:
         return f"{key} is not for this command: use `elastic-train scale --replicas N`"
+    if key in FIXED_KEYS:
+        return f"{key} cannot change, not even at a resume: another value needs a new run"
     return (
-        f"{key} cannot change while the run trains: stop the run, and give the flag to `elastic-train run --resume`. "
-        "`elastic-train set --help` lists the keys that can"
+        f"{key} cannot change while the run trains: stop the run, and give the flag to `elastic-train run --resume` "
+        "(check that first with --dry_run). `elastic-train set --help` lists the keys that can"
     )
 
 

@@ -197,7 +197,8 @@ class Requests:
             rows = 1 if config.parallelism.pipeline_parallel_degree > 1 else training.local_batch_size
             whole = BatchShape(replicas=first, passes=passes, pass_tokens=rows)
             before, after = (whole.split_for(count, rows).largest_share(count) for count in (size, replicas))
-            yield f"each step keeps its batch: the busiest replica trains {after:.0%} of it in place of {before:.0%}"
+            gain = "as before, so the speed stays" if after == before else f"in place of {before:.0%}"
+            yield f"each step keeps its batch: the busiest replica trains {after:.0%} of it {gain}"
             return
         left = config.training.steps - step
         yield (

@@ -40,9 +40,10 @@ ROUTES = {
     "GET /api/window": "lanes and curves in more detail, for a part of the run in seconds: `?since=600&until=660`",
     "GET /api/live": "the history as server-sent events: `whole` at first, then `news` with what has changed",
     "GET /api/control": "the ranks, kinds and points that a fault may have, and the `values` and `weights` in force",
-    "POST /api/control": '`ok` and `text`, for `{"op": "drain", "replica": 0}` or `{"op": "inject", "replica": 0, '
-    '"rank": 0, "kind": "kill", "point": "step"}`; 409 if the run refuses, 503 if it is not live. `{"op": "scale", '
-    '"replicas": 6}`, `{"op": "set", "values": {"diloco.sync_every": "50"}, "weights": {}}` and `{"op": "checkpoint"}` '
+    "POST /api/control": '`ok` and `text`, for `{"op": "drain", "replica": 0}`, `{"op": "drain", "host": "node17"}` '
+    'or `{"op": "inject", "replica": 0, "rank": 0, "kind": "kill", "point": "step"}`; 409 if the run refuses, 503 if '
+    'it is not live. `{"op": "scale", "replicas": 6}`, `{"op": "set", "values": {"diloco.sync_every": "50"}, '
+    '"weights": {}}` and `{"op": "checkpoint"}` '
     "also get the `number` of the event `request_ended` that tells their outcome",
 }
 

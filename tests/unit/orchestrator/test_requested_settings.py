@@ -8,12 +8,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_train.config import ConfigError, RunConfig
+from elastic_train.config import ConfigError, RunConfig, load_config
 from elastic_train.config.keys import keys
 from elastic_train.config.live import GRACE, LATER_INTERVALS, LIVE_KEYS, SYNC_EVERY, with_settings
 from elastic_train.config.mixture import SOURCES
 from elastic_train.orchestrator.requested_settings import requested_settings
+from elastic_train.replica.checkpoint.storage import FIXED_KEYS, differences, training_identity
 from tests.support import mutations
+from tests.support.paths import ROOT
 
 STEP = 100
 CONFIG = with_settings(
@@ -67,7 +69,25 @@ def test_every_other_key_is_refused_with_what_to_do() -> None:
         request(dict.fromkeys(others, "1"))
     for key, line in zip(others, str(caught.value).split("\n"), strict=True):
         assert line.startswith(f"{key} ")
-        assert ("scale --replicas N" if key == "orchestrator.replicas" else "run --resume") in line
+        advice = "needs a new run" if key in FIXED_KEYS else "run --resume"
+        assert ("scale --replicas N" if key == "orchestrator.replicas" else advice) in line
+    assert {*others} >= FIXED_KEYS
+
+
+@pytest.mark.parametrize(
+    ("key", "text"),
+    [
+        ("training.seq_len", "32"),
+        ("model.n_layers", "3"),
+        ("model.rope_theta", "7.0"),
+        ("training.local_batch_size", "3"),
+    ],
+)
+def test_a_resume_is_advised_only_if_it_would_take_the_key(key: str, text: str) -> None:
+    before, after = (load_config(ROOT / "configs/llama3_tiny.toml", flags, {}).config for flags in ({}, {key: text}))
+    with pytest.raises(ConfigError) as caught:
+        request({key: text})
+    assert ("run --resume" in str(caught.value)) == (not differences(training_identity(before), after))
 
 
 @pytest.mark.parametrize(

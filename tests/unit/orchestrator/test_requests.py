@@ -191,6 +191,7 @@ def test_scale_takes_only_an_integer(tmp_path: Path, replicas: Any) -> None:
             4,
             ["goes from 2 to 4 replicas", "keeps its batch: the busiest replica trains 25% of it in place of 50%"],
         ),
+        (GRADIENTS | {"training.local_batch_size": 1}, 3, ["", "trains 50% of it as before, so the speed stays"]),
         (ROOM, 48, ["", "24 times the tokens", "48 data-parallel ranks cannot share the 64 parts"]),
     ],
 )

@@ -78,6 +78,7 @@ def test_a_correct_run_with_a_failure_passes() -> None:
         "outer_step": 3,
         "samples": 10,
         "tokens": 100,
+        "earlier_samples": 0,
         "draws": 11,
         "drawn_again": 1,
         "untold": [],
@@ -138,6 +139,7 @@ def test_a_resumed_run_is_checked_from_its_checkpoint() -> None:
         events=[begun, *(event for event in SOUND.events if event.get("outer_step", 0) > 1)],
     )
     assert faults(resumed) == []
+    assert (figures(resumed)["earlier_samples"], figures(resumed)["samples"]) == (4, 6)
     assert differences(SOUND, resumed) == []
     # What came before does not count twice if it is in the same log.
     assert faults(replace(resumed, events=[committed(1, 0, 2), committed(1, 1, 2), *resumed.events])) == []
