@@ -95,10 +95,10 @@ def check_samples(run_dir: Path, other_run_dir: Path | None) -> int:
     Given the folder of another run with the same data (one without kills, say), both are checked, and each sample must
     be the same in both.
 
-    Prints one JSON object: runs (of each: run_dir, outer_step of its last checkpoint, samples and tokens of that
-    which were checked, earlier_samples which were not, draws, drawn_again, untold: outer steps and slots of replicas
-    that ended before they could log how many tokens they gave), compared (samples that both runs drew; null for one
-    run), failed (what is wrong, one sentence each; empty if nothing is).
+    Prints one JSON object: runs (of each: run_dir; outer_step of its last checkpoint; samples and tokens: those that
+    were checked; earlier_samples: those of the checkpoint that it started from; draws; drawn_again; untold: outer steps
+    and slots of replicas that ended before they could log how many tokens they gave), compared (samples that both runs
+    drew; null for one run), failed (what is wrong, one sentence each; empty if nothing is).
 
     Exit code 0: nothing is wrong; 1: something is; 2: wrong use; 130: interrupted.
     """

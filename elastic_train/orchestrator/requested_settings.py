@@ -70,6 +70,8 @@ def requested_settings(
 def _refusal(key: str) -> str:
     if key == REPLICAS:
         return f"{key} is not for this command: use `elastic-train scale --replicas N`"
+    if key == "optimizer.name":
+        return f"{key} cannot change while the run trains, and at a resume only between Adam and AdamW: start a new run"
     if key in FIXED_KEYS:
         return f"{key} cannot change, not even at a resume: another value needs a new run"
     return (

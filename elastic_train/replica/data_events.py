@@ -64,11 +64,11 @@ class DataEvents:
     def _note_replicas_without_data(self) -> None:
         """The controller has checked the number of shards, but only a reader knows how many have documents."""
         live = self._context.live
-        slots = live.data_slots(live.schedule.start(live.revision.outer_step))
+        slots = live.data_slots(live.schedule.steps - 1)
         if (room := len(self._loader.owners.with_quota(slots))) < len(slots):
             note = (
                 f"the smallest source has documents for only {room} of the {len(slots)} replicas, so the others "
-                f"train nothing: `elastic-train scale --replicas {room}` gives their hosts back"
+                f"get no data: `elastic-train scale --replicas {room}` gives their hosts back"
             )
             self._context.sync_events.note_once(note, live.schedule.first, note)
 

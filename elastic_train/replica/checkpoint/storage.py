@@ -57,7 +57,8 @@ _KEYS = (
 ROLES_BY_PLACE = "optimizer.roles_by_place"
 """In a checkpoint's origin: ``Incarnation.roles_by_place``. Those of earlier releases lack it."""
 _LOSS = "training.loss"
-FIXED_KEYS = frozenset({*_KEYS, *(f"model.{key}" for key in SIZE_KEYS), _LOSS, "validation.holdout"}) - {*_PATHS}
+_SIZES = tuple(f"model.{key}" for key in SIZE_KEYS)
+FIXED_KEYS = frozenset({*_KEYS, *_SIZES, _LOSS, "validation.holdout", "diloco.engine"}) - {*_PATHS}
 """Those that no resume can change. The data's paths can, as long as its content stays."""
 # The released checkpoints lack these, so ``orchestrator.resume`` compares them.
 _INTERVAL = ("diloco.sync_every", "diloco.fragments")

@@ -69,7 +69,7 @@ def test_every_other_key_is_refused_with_what_to_do() -> None:
         request(dict.fromkeys(others, "1"))
     for key, line in zip(others, str(caught.value).split("\n"), strict=True):
         assert line.startswith(f"{key} ")
-        advice = "needs a new run" if key in FIXED_KEYS else "run --resume"
+        advice = "a new run" if key in {*FIXED_KEYS, "optimizer.name"} else "run --resume"
         assert ("scale --replicas N" if key == "orchestrator.replicas" else advice) in line
     assert {*others} >= FIXED_KEYS
 

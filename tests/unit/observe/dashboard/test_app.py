@@ -238,6 +238,8 @@ def test_control_requests_need_the_token(run_dir: Path) -> None:
         for damaged in (b"{", b"\xff", b"[" * 100_000):
             assert (await client.post("/api/control", data=damaged, headers=authorized)).status == 400
         assert len(run.asked) == 1
+        await client.post("/api/control", json={"op": "drain", "host": "node17"}, headers=authorized)
+        assert run.asked[1:] == [{"op": "drain", "host": "node17"}]
 
     visit(run_dir, look, run)
 

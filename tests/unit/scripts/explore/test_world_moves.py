@@ -66,13 +66,16 @@ def test_a_drain_by_one_of_its_hosts_moves_the_whole_replica(in_own_process):
     assert (outcome.violations, len(new - old), steps_alone(outcome)) == ([], 2, 1)
 
 
-def test_replicas_for_which_a_source_has_no_documents_left_get_a_note(in_own_process):
-    schedule = Schedule(0, Settings(room=2, steps=24), (Fault(kind=Kind.SCALE, value=4, outer_step=0),))
+@pytest.mark.parametrize("gradient_steps", [0, 16])
+def test_replicas_for_which_a_source_has_no_documents_left_get_a_note(in_own_process, gradient_steps):
+    settings = Settings(room=2, steps=24, gradient_steps=gradient_steps)
+    schedule = Schedule(0, settings, (Fault(kind=Kind.SCALE, value=4, outer_step=0),))
     outcome = in_own_process(play_with_three_filled_shards, schedule)
 
-    notes = [event["text"] for event in named(outcome, "note") if "train nothing" in event["text"]]
+    notes = [event["text"] for event in named(outcome, "note") if "get no data" in event["text"]]
     assert outcome.violations == []
-    assert {event["replica"] for event in named(outcome, "sync_committed") if event["tokens"]} == {0, 1, 2}
+    commits = [event for event in named(outcome, "sync_committed") if event["inner_step"] > gradient_steps]
+    assert len({event["replica"] for event in commits if event["tokens"]}) == 3
     assert len(notes) == 1
     assert "only 3 of the 4 replicas" in notes[0]
 
