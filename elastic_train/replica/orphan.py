@@ -30,7 +30,7 @@ from elastic_train.device import side_stream
 from elastic_train.futures import in_daemon_thread
 from elastic_train.replica.checkpoint.manifest_file import CorruptCheckpoint, read_manifest
 from elastic_train.replica.checkpoint.storage import NotWritten, checkpoints_in
-from elastic_train.replica.health.heartbeat import Phase, PhaseTimeouts, hang_reason
+from elastic_train.replica.health.heartbeat import Phase, PhaseTimeouts, standstill_reason
 from elastic_train.replica.loop import TrainingLoop
 from elastic_train.replica.orphan_mark import POLL_S, orphan_mark, watch_writes
 from elastic_train.replica.rank_context import RankContext
@@ -78,7 +78,7 @@ class OrphanGuard:
     def _end_if_hung(self) -> NoReturn:
         """Take the place of the ReplicaActor's watchdog."""
         timeouts = PhaseTimeouts.of(self._context.config)
-        while (reason := hang_reason(self._context.heartbeat.sample(), runtime.monotonic(), timeouts)) is None:
+        while (reason := standstill_reason(self._context.heartbeat.sample(), runtime.monotonic(), timeouts)) is None:
             rank_parent.show_progress()
             runtime.sleep(POLL_S)
         logger.error("this rank %s, and ends", reason)

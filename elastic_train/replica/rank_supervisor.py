@@ -438,7 +438,9 @@ class RankSupervisor:
 def _record_failure(incarnation: Incarnation, failure: ReplicaFailure) -> ReplicaFailure:
     """Log a failure, and return it with this host's name and time. Without a controller that is its only record."""
     logger.error("incarnation %d has failed: %s: %s", incarnation.number, failure.cause, failure.error)
-    return replace(failure, host=incarnation.host_name, detected_at=round(runtime.now(), 6))
+    may_wait_for_another_host = failure.cause == "hang" and failure.rank is None and not incarnation.is_single_host
+    host = None if may_wait_for_another_host else incarnation.host_name
+    return replace(failure, host=host, detected_at=round(runtime.now(), 6))
 
 
 def _pid_fields(procs: Procs) -> dict[str, Any]:

@@ -188,7 +188,9 @@ class TrainerActor(Actor):
         )
         if rank == incarnation.ranks.start and (reason := os.environ.get(NOT_FORKED_VARIABLE)):
             events.emit("note", text=f"replica {incarnation.slot} starts slowly, as its ranks are not forked: {reason}")
-        heartbeat = Heartbeat(incarnation.heartbeat_file(rank))
+        from elastic_train import titan_fixes
+
+        heartbeat = Heartbeat(incarnation.heartbeat_file(rank), has_accelerator=titan_fixes.DEVICE.kind != "cpu")
         monitor = RankMonitor(
             heartbeat, events, SystemClock(), incarnation.skipped_records, incarnation.suspect_records
         )

@@ -19,7 +19,14 @@ from elastic_train.replica.health.failure import (
     end_from_report,
     end_from_status,
 )
-from elastic_train.replica.health.heartbeat import HeartbeatReader, Phase, PhaseTimeouts, hang_reason
+from elastic_train.replica.health.heartbeat import (
+    HeartbeatReader,
+    HeartbeatSample,
+    Phase,
+    PhaseTimeouts,
+    silence_reason,
+    standstill_reason,
+)
 from elastic_train.replica.health.process_watch import OomWatch, ProcessWatch, wait_for_exit
 from elastic_train.replica.incarnation import Incarnation
 
@@ -38,6 +45,7 @@ class FailureDetector:
         """``stalled_at`` is ``InputWatch.poll``, for this incarnation."""
         self._stalled_at = stalled_at
         self._ranks = incarnation.ranks
+        self._has_neighbours = incarnation.config.orchestrator.procs_per_replica > 1
         self._timeouts = PhaseTimeouts.of(incarnation.config)
         self._heartbeats = {rank: HeartbeatReader(incarnation.heartbeat_file(rank)) for rank in incarnation.ranks}
         self._on_disk = not incarnation.resources.heartbeat_files
@@ -79,9 +87,10 @@ class FailureDetector:
             progress_at = min(sample.progress_at if sample else began for sample in samples.values())
             stalled_at = self._stalled_at(now - progress_at)
             starting_s = now - max(began, min(stalled_at, began + self._timeouts.progress_s[Phase.DATA]))
+            written = {rank: sample for rank, sample in samples.items() if sample is not None}
+            if hang := self._find_hang(written, now, stalled_at):
+                return hang
             for rank, sample in samples.items():
-                if sample is not None and (reason := hang_reason(sample, now, self._timeouts, stalled_at)):
-                    return ReplicaFailure(cause="hang", rank=rank, step=sample.step, error=reason)
                 if sample is None and starting_s > self._timeouts.progress_s[Phase.BUILD]:
                     return ReplicaFailure(cause="hang", rank=rank, step=0, error="its process wrote no first heartbeat")
             self._oom_watch.poll()
@@ -139,6 +148,28 @@ class FailureDetector:
         if self._on_disk:
             for heartbeat in self._heartbeats.values():
                 heartbeat.remove()
+
+    def _find_hang(
+        self, samples: Mapping[int, HeartbeatSample], now: float, stalled_at: float
+    ) -> ReplicaFailure | None:
+        """Return the failure of a hung replica. It names no rank that may only be waiting for another."""
+        processes = dict(zip(self._ranks, self._processes, strict=False))
+        for rank, sample in samples.items():
+            if reason := silence_reason(sample, now, self._timeouts, stalled_at):
+                may_wait = self._has_neighbours and sample.may_wait_in_driver
+                if not may_wait or (rank in processes and processes[rank].is_stopped):
+                    return ReplicaFailure(cause="hang", rank=rank, step=sample.step, error=reason)
+        for rank, sample in samples.items():
+            if reason := standstill_reason(sample, now, self._timeouts, stalled_at):
+                # A rank that hangs stops the others at their next collective, a moment earlier or later.
+                midway = (sample.progress_at + now) / 2
+                stuck = [other for other in samples.values() if other.progress_at < midway]
+                may_wait = len(stuck) > 1 or (self._has_neighbours and len(self._ranks) == 1)
+                if may_wait and sample.phase is not Phase.DATA:
+                    reason += "; it may wait for another rank, which the stack traces show"
+                    return ReplicaFailure(cause="hang", rank=None, step=sample.step, error=f"a rank {reason}")
+                return ReplicaFailure(cause="hang", rank=rank, step=sample.step, error=reason)
+        return None
 
     def _failure_of_call(self, rank: int, error: BaseException) -> ReplicaFailure:
         return ReplicaFailure(

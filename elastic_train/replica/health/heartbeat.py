@@ -22,7 +22,7 @@ from pathlib import Path
 from elastic_train import runtime
 from elastic_train.config import RunConfig
 
-_LAYOUT = struct.Struct("=qqdd")
+_LAYOUT = struct.Struct("=qqdd?")
 _CHECKSUM = struct.Struct("=I")
 _SAMPLE_BYTES = _LAYOUT.size + _CHECKSUM.size
 _RECORD_HEAD = struct.Struct("=IH")
@@ -60,6 +60,9 @@ class Phase(IntEnum):
     """An evaluation that may have to compile the model, or to connect the ranks."""
 
 
+_RUNS_THE_MODEL = (Phase.STEP, Phase.FIRST_STEP, Phase.EVALUATE, Phase.FIRST_EVALUATE)
+
+
 @dataclass(frozen=True, kw_only=True)
 class HeartbeatSample:
     """One reading of a heartbeat. Times are seconds of CLOCK_MONOTONIC."""
@@ -70,6 +73,16 @@ class HeartbeatSample:
     """When the main thread last made progress."""
     alive_at: float
     """When any Python code last ran."""
+    has_accelerator: bool = False
+
+    @property
+    def may_wait_in_driver(self) -> bool:
+        """Whether the rank may be silent only because it waits for another.
+
+        Inductor loads and launches its kernels without releasing the GIL. Both block while the accelerator's queue is
+        stuck behind a collective, for example while the neighbour that it waits for still compiles.
+        """
+        return self.has_accelerator and self.phase in _RUNS_THE_MODEL
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -110,32 +123,46 @@ class PhaseTimeouts:
         return self.silence_s * (_START_FACTOR if is_starting else 1)
 
 
-def hang_reason(
+def silence_reason(
     sample: HeartbeatSample, now: float, timeouts: PhaseTimeouts, stalled_at: float = -math.inf
 ) -> str | None:
-    """Return why this rank counts as hung, or None.
+    """Return why this rank counts as hung for running no Python code, or None.
 
     Args:
-        stalled_at: when the storage of its data or code last did not answer. Up to the timeout for data, the timeouts
-            count from then. That includes the silence: a read from a mapped file holds the GIL.
+        stalled_at: when the storage of its data or code last did not answer. Up to the timeout for data, the timeout
+            counts from then: a read from a mapped file holds the GIL.
     """
-    excused_until = min(stalled_at, sample.progress_at + timeouts.progress_s[Phase.DATA])
-    silent_s, stuck_s = now - sample.alive_at, now - sample.progress_at
+    silent_s = now - sample.alive_at
+    if min(silent_s, now - _excused_until(sample, timeouts, stalled_at)) <= timeouts.of_silence(sample.phase):
+        return None
+    return f"ran no Python code for {silent_s:.1f} s {_where(sample)} (stopped, or something holds the GIL)"
+
+
+def standstill_reason(
+    sample: HeartbeatSample, now: float, timeouts: PhaseTimeouts, stalled_at: float = -math.inf
+) -> str | None:
+    """As ``silence_reason``, for a main thread that makes no progress."""
+    stuck_s, timeout = now - sample.progress_at, timeouts.progress_s.get(sample.phase, math.inf)
+    if min(stuck_s, now - _excused_until(sample, timeouts, stalled_at)) <= timeout:
+        return None
+    return f"made no progress for {stuck_s:.1f} s {_where(sample)}"
+
+
+def _excused_until(sample: HeartbeatSample, timeouts: PhaseTimeouts, stalled_at: float) -> float:
+    return min(stalled_at, sample.progress_at + timeouts.progress_s[Phase.DATA])
+
+
+def _where(sample: HeartbeatSample) -> str:
     activity = "while waiting for peers" if sample.phase is Phase.QUORUM else f"in phase {sample.phase.name.lower()}"
-    where = f"{activity} at step {sample.step}"
-    if min(silent_s, now - excused_until) > timeouts.of_silence(sample.phase):
-        return f"ran no Python code for {silent_s:.1f} s {where} (stopped, or something holds the GIL)"
-    timeout = timeouts.progress_s.get(sample.phase)
-    if timeout is not None and min(stuck_s, now - excused_until) > timeout:
-        return f"made no progress for {stuck_s:.1f} s {where}"
-    return None
+    return f"{activity} at step {sample.step}"
 
 
 class Heartbeat:
     """The writing side, in the rank itself. ``phase`` and ``step`` are the main thread's."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, *, has_accelerator: bool = False) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
+        self._has_accelerator = has_accelerator
         self._lock = runtime.Lock()
         self._phase, self._step, self._progress_at = Phase.BUILD, 0, runtime.monotonic()
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
@@ -193,7 +220,7 @@ class Heartbeat:
 
     def _pack_sample(self, alive_at: float) -> bytes:
         """Pack a sample with its checksum, since a reader in another process may see a partial write."""
-        body = _LAYOUT.pack(self._phase, self._step, self._progress_at, alive_at)
+        body = _LAYOUT.pack(self._phase, self._step, self._progress_at, alive_at, self._has_accelerator)
         return body + _CHECKSUM.pack(zlib.crc32(body))
 
 
@@ -209,8 +236,14 @@ class HeartbeatReader:
         data = self._read_bytes(0, _SAMPLE_BYTES)
         body, checksum = data[: _LAYOUT.size], data[_LAYOUT.size :]
         if len(data) == _SAMPLE_BYTES and _CHECKSUM.pack(zlib.crc32(body)) == checksum:
-            phase, step, progress_at, alive_at = _LAYOUT.unpack(body)
-            self._last = HeartbeatSample(phase=Phase(phase), step=step, progress_at=progress_at, alive_at=alive_at)
+            phase, step, progress_at, alive_at, has_accelerator = _LAYOUT.unpack(body)
+            self._last = HeartbeatSample(
+                phase=Phase(phase),
+                step=step,
+                progress_at=progress_at,
+                alive_at=alive_at,
+                has_accelerator=has_accelerator,
+            )
         return self._last
 
     def data_record(self) -> str:

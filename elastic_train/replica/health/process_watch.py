@@ -134,6 +134,13 @@ class ProcessWatch:
     def ended(self) -> bool:
         return not is_alive(self.process)
 
+    @property
+    def is_stopped(self) -> bool:
+        """Whether a signal or a debugger has stopped the process."""
+        with suppress(psutil.NoSuchProcess):
+            return psutil.Process(self.process.pid).status() in (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP)
+        return False
+
     def status(self) -> int | None:
         """Return the wait status, as from ``os.waitpid``; None while the process runs or the status is unknown."""
         if self._exit_file is not None:

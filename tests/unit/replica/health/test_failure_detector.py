@@ -1,12 +1,18 @@
 """Which failure explains the others, of all that shows when a rank fails."""
 
 import asyncio
+import os
 import signal
+import subprocess
+import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 
 from elastic_train.config import OrchestratorConfig, RunConfig
@@ -15,6 +21,7 @@ from elastic_train.replica.health import failure_detector as module
 from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.health.failure_detector import FailureDetector
 from elastic_train.replica.health.heartbeat import Heartbeat, Phase
+from elastic_train.replica.health.process_watch import ProcessId, ProcessWatch
 from elastic_train.replica.incarnation import Incarnation, heartbeat_path
 from elastic_train.run_state.state import RunState
 from tests.support.ranks import make_incarnation
@@ -160,6 +167,72 @@ def test_a_rank_that_runs_no_python_hangs(incarnation: Incarnation) -> None:
     assert (failure.cause, failure.rank, failure.step, step) == ("hang", 2, 7, 7)
     assert "ran no Python code" in failure.error
     assert silence_s >= 0.05
+
+
+def hang_of(incarnation, monkeypatch, phase, stuck_s, silent_s, *, stopped=None, has_accelerator=True):
+    """The failure that is found at once, if ranks 2 and 3 have been stuck and silent for so long; else None."""
+    for rank, stuck, silent in zip(incarnation.ranks, stuck_s, silent_s, strict=True):
+        heartbeat = Heartbeat(incarnation.heartbeat_file(rank), has_accelerator=has_accelerator)
+        heartbeat.record_progress(phase, 7)
+        heartbeat._progress_at -= stuck
+        sample = heartbeat._pack_sample(time.monotonic() - silent)
+        heartbeat.close()
+        incarnation.heartbeat_file(rank).write_bytes(sample)
+
+    async def give_up(*_):
+        raise TimeoutError
+
+    monkeypatch.setattr(module, "wait_for_exit", give_up)
+    detector, processes = FailureDetector(incarnation), [Process() for _ in incarnation.ranks]
+    for rank, process in zip(incarnation.ranks, processes, strict=True):
+        process.is_stopped = rank == stopped
+    detector.watch(processes)
+    with suppress(TimeoutError):
+        return asyncio.run(detector.wait_for_failure())
+    return None
+
+
+@pytest.mark.parametrize(
+    ("phase", "waited_s"),
+    [(Phase.FIRST_STEP, 500), (Phase.FIRST_EVALUATE, 500), (Phase.STEP, 70), (Phase.EVALUATE, 200)],
+)
+def test_a_rank_may_hold_the_gil_on_a_gpu_while_its_neighbour_compiles(incarnation, monkeypatch, phase, waited_s):
+    scene = partial(hang_of, incarnation, monkeypatch, phase, (waited_s, waited_s), (waited_s, 0))
+
+    assert scene() is None
+    assert scene(has_accelerator=False).rank == 2
+
+
+def test_silence_is_a_hang_on_a_gpu_too_where_no_compiled_kernel_runs(incarnation, monkeypatch):
+    assert hang_of(incarnation, monkeypatch, Phase.SYNC, (20, 20), (0, 20)).rank == 3
+
+
+def test_the_stopped_rank_is_named_and_not_the_silent_one_that_waits_for_it(incarnation, monkeypatch):
+    failure = hang_of(incarnation, monkeypatch, Phase.STEP, (20, 20), (20, 16), stopped=3)
+
+    assert (failure.cause, failure.rank) == ("hang", 3)
+
+
+@pytest.mark.parametrize(("stuck_s", "rank"), [((91, 89), None), ((1, 91), 3)])
+def test_no_rank_is_named_if_several_are_stuck(incarnation, monkeypatch, stuck_s, rank):
+    failure = hang_of(incarnation, monkeypatch, Phase.STEP, stuck_s, stuck_s)
+
+    assert (failure.cause, failure.rank, failure.step) == ("hang", rank, 7)
+    assert ("may wait for another rank" in failure.error) is (rank is None)
+
+
+def test_a_watch_tells_whether_its_process_is_stopped():
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
+        watch = ProcessWatch(ProcessId.of(psutil.Process(child.pid)))
+        try:
+            assert not watch.is_stopped
+            child.send_signal(signal.SIGSTOP)
+            os.waitpid(child.pid, os.WUNTRACED)
+            assert watch.is_stopped
+        finally:
+            child.kill()
+            watch.close()
+    assert not watch.is_stopped
 
 
 def test_the_record_is_that_of_the_rank_that_failed_or_of_any_that_was_reading(incarnation: Incarnation) -> None:

@@ -14,7 +14,8 @@ from elastic_train.replica.health.heartbeat import (
     HeartbeatSample,
     Phase,
     PhaseTimeouts,
-    hang_reason,
+    silence_reason,
+    standstill_reason,
 )
 from tests.support.programs import running
 from tests.support.waiting import wait_until
@@ -47,6 +48,10 @@ exec(sys.argv[3])
 """
 HOLDS_THE_GIL = "ctypes.PyDLL(None).sleep(1000)"
 WAITS = "sys.stdin.read()"
+
+
+def hang_reason(*arguments):
+    return silence_reason(*arguments) or standstill_reason(*arguments)
 
 
 @pytest.mark.parametrize(
