@@ -124,32 +124,21 @@ class Snapshot:
 
 
 class Loan:
-    """A snapshot that its owner leaves untouched until another thread has read it, inside a ``with``."""
+    """A snapshot that another thread reads, and that its owner leaves untouched until the loan ends or is recalled."""
 
-    def __init__(self, published: Callable[[], Snapshot], moments: Mapping[str, torch.Tensor]) -> None:
+    def __init__(
+        self, published: Callable[[], Snapshot], moments: Mapping[str, torch.Tensor], *, is_short: bool
+    ) -> None:
         """
         Args:
             published: waits for the snapshot, which may still be being made.
             moments: the live tensors that its inner section is a copy of.
+            is_short: the owner will recall it at the next commit.
         """
+        self.is_short = is_short
+        self.published = published
         self.moments = moments
-        self._published = published
-        self._ended = runtime.Event()
-
-    def __enter__(self) -> Snapshot:
-        try:
-            return self._published()
-        except BaseException:
-            self.end()
-            raise
-
-    def __exit__(self, *_: object) -> None:
-        self.end()
-
-    def end(self) -> None:
-        """Let the owner overwrite the snapshot."""
-        self._ended.set()
-
-    def wait(self) -> None:
-        """Wait for the loan's end."""
-        self._ended.wait()
+        self.has_ended = False
+        """The borrower sets it, and then reads the snapshot no more."""
+        self.on_recall: Callable[[], None] = lambda: None
+        """The owner calls it before it overwrites the snapshot. The borrower must be done with it on return."""

@@ -13,6 +13,10 @@ A fragment has two buffers, the committed state and the candidate, which swap at
 A joiner whose transfer takes two intervals would be disconnected every time, and never heal. So, unless there is only
 one buffer set, one old snapshot is kept while a peer reads it. Newer moments then go to another buffer set, and the
 outer step is computed into spare memory.
+
+A checkpoint is written from a snapshot too, which is *lent* for that, and is kept in the same way. But healing comes
+first. If a peer reads another snapshot, or a transfer needs the memory, the loan is recalled: the checkpoint then makes
+a copy for itself.
 """
 
 from __future__ import annotations
@@ -27,6 +31,7 @@ import torch
 from elastic_train import runtime
 from elastic_train.device import side_stream
 from elastic_train.diloco.engine import TrainerHooks
+from elastic_train.diloco.frozen import FROZEN_HASH
 from elastic_train.diloco.updates.outer_state import FlatFragment, OuterState
 from elastic_train.peer_ckpt.client import Destination
 from elastic_train.peer_ckpt.layout import TensorSpec
@@ -54,13 +59,6 @@ class _BufferSet:
         """Host copies of anchor and momentum, if those are on an accelerator."""
         self.snapshot: Snapshot | None = None
         """The last snapshot that used these buffers."""
-
-
-class _Lent(NamedTuple):
-    """A snapshot that must not be overwritten until its loan ends."""
-
-    snapshot: runtime.Future[Snapshot]
-    loan: Loan
 
 
 class _CopiedSections(NamedTuple):
@@ -107,7 +105,7 @@ class SnapshotPublisher:
         self._moments: Mapping[str, torch.Tensor] = {}
         """The live tensors that the newest snapshot is made of."""
         self._newest: runtime.Future[Snapshot] | None = None
-        self._loans: list[_Lent] = []
+        self._loans: list[Loan] = []
         self._checks_moments = False
         """Stays true until a check finds them finite: the live ones keep a NaN, until a fence replaces them."""
 
@@ -160,15 +158,15 @@ class SnapshotPublisher:
         return self._newest.result()
 
     def lend(self) -> Loan | None:
-        """Lend the newest snapshot, without waiting for it. What would overwrite it waits for the loan's end.
+        """Lend the newest snapshot, without waiting for it.
 
         Returns:
             None if there is none, or if a transfer has taken its memory.
         """
         if self._newest is None or (self._newest.done() and any(map(self.newest.is_retired, (INNER, OUTER)))):
             return None
-        loan = Loan(self._newest.result, self._moments)
-        self._loans.append(_Lent(self._newest, loan))
+        loan = Loan(self._newest.result, self._moments, is_short=len(self._buffer_sets) == 1)
+        self._loans = [*(earlier for earlier in self._loans if not earlier.has_ended), loan]
         return loan
 
     def retire(self, section: str) -> None:
@@ -223,15 +221,23 @@ class SnapshotPublisher:
 
     def _keep_if_read(self, snapshot: Snapshot | None) -> bool:
         """Decide whether to keep a snapshot whose memory is due for reuse."""
-        if self._kept is not None and (self._kept.is_retired(OUTER) or not self._kept.is_being_read):
+        if self._kept is not None and (self._kept.is_retired(OUTER) or not self._is_read(self._kept)):
             for section in (INNER, OUTER):
                 self._retire_section(self._kept, section)
             self._kept = None
         if snapshot is None or snapshot.is_retired(OUTER) or len(self._buffer_sets) == 1:
             return False
-        if self._kept is None and snapshot.is_being_read:
+        if self._kept is None and self._is_read(snapshot):
             self._kept = snapshot
         return snapshot is self._kept
+
+    def _is_read(self, snapshot: Snapshot) -> bool:
+        """Return whether a peer reads this snapshot, or a checkpoint does while no peer reads any."""
+        has_peer = any(published.is_being_read for published in self._published)
+        return snapshot.is_being_read or (bool(self._loans_of(snapshot)) and not has_peer)
+
+    def _loans_of(self, snapshot: Snapshot) -> list[Loan]:
+        return [loan for loan in self._loans if not loan.has_ended and loan.published() is snapshot]
 
     def _clear(self, buffer_set: _BufferSet) -> None:
         """Retire the sections that use these buffers, before they are overwritten."""
@@ -242,9 +248,8 @@ class SnapshotPublisher:
 
     def _retire_section(self, snapshot: Snapshot, section: str) -> None:
         """Retire a section before it is overwritten, for peers and for the next incarnation."""
-        for lent in [lent for lent in self._loans if lent.snapshot.result() is snapshot]:
-            lent.loan.wait()
-            self._loans.remove(lent)
+        for loan in self._loans_of(snapshot):
+            loan.on_recall()
         if self._memory is not None:
             self._memory.forget(snapshot)
         if not snapshot.is_retired(section):
@@ -262,7 +267,8 @@ class SnapshotPublisher:
         moments: Mapping[str, torch.Tensor],
         future: runtime.Future[Snapshot],
     ) -> None:
-        device = next((tensor.device for tensor in moments.values() if tensor.device.type != "cpu"), _HOST)
+        sources = (*moments.values(), *(fragment.committed.anchor for fragment in self._fragments))
+        device = next((tensor.device for tensor in sources if not tensor.is_cpu), _HOST)
         try:
             with side_stream(device):
                 inner, outer = self._copy(buffer_set, moments)
@@ -299,7 +305,8 @@ class SnapshotPublisher:
         return _CopiedSections(inner, outer)
 
     def _host_copy(self, buffers: dict[str, torch.Tensor], name: str, tensor: torch.Tensor) -> torch.Tensor:
-        return self._buffer(buffers, name, tuple(tensor.shape), tensor.dtype).copy_(tensor)
+        """The copy is only queued, on the stream that ``_make_snapshot`` waits for."""
+        return self._buffer(buffers, name, tuple(tensor.shape), tensor.dtype).copy_(tensor, non_blocking=True)
 
     def _buffer(
         self, buffers: dict[str, torch.Tensor], name: str, shape: tuple[int, ...], dtype: torch.dtype
@@ -326,6 +333,15 @@ def _reset_non_finite(moments: Mapping[str, torch.Tensor]) -> bool:
         if name.rpartition(".")[0] in spoiled:
             moment.zero_()
     return bool(spoiled)
+
+
+def is_intact(snapshot: Snapshot) -> bool:
+    """Return whether a published snapshot's memory still has the hash of its header."""
+    header, outer = snapshot.header, snapshot.sections[OUTER]
+    states = (OuterState(anchor=outer[f"{i}.anchor"], momentum=outer[f"{i}.momentum"]) for i in range(len(outer) // 2))
+    frozen = [header[FROZEN_HASH]] if FROZEN_HASH in header else []
+    rank_hash = combine([*(state.hash() for state in states), *frozen])
+    return bool(full_hash(rank_hash, snapshot.sections[INNER]) == header["whole_hash"])
 
 
 def full_hash(rank_hash: int, moments: Mapping[str, torch.Tensor]) -> int:

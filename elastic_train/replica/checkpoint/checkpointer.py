@@ -102,7 +102,7 @@ class Checkpointer:
             copies = HostCopies(engine.lend_snapshot() if full else None)
             entries = self._copy_state(engine, full, copies)
             if entries is None:
-                copies.abandon()
+                copies.close()
                 failure = f"no checkpoint of step {info.step}: a rank could not copy its state; see its log"
                 if wait:
                     raise NotWritten(failure)

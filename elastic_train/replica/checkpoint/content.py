@@ -82,7 +82,7 @@ def copy_full_state(
     """Return host copies of all that a resume needs. All ranks must call this, after a commit.
 
     Args:
-        copies: makes them, and must ``complete`` them. None: they are made at once.
+        copies: makes them, and must ``read`` them for the writer. None: they are complete.
     """
     parts, copies = state.model_parts, copies or HostCopies()
     entries: dict[str, Any] = {}

@@ -1,8 +1,12 @@
-"""Makes the host copy that a checkpoint is written from, with little work in the training thread.
+"""Provides the host tensors that a checkpoint is written from, with little work in the training thread.
 
-The snapshot of the last commit has the moments and the outer state on the host already. The writer's thread copies them
-from there before it touches the storage, so a slow write holds no snapshot. Whatever else is on an accelerator passes
+The snapshot of the last commit has the moments and the outer state on the host already. For those the checkpoint's
+state has only *placeholders*: tensors whose memory nothing has touched, so that it costs nothing. The writer's thread
+takes their numbers from the snapshot, one tensor at a time. Whatever else is on an accelerator is copied at once,
 through page-locked memory.
+
+Storage may stall, and training must not wait for it. So the writer never hands it the snapshot's own memory, and the
+snapshot's owner can recall it at any time. The placeholders are then filled.
 """
 
 from __future__ import annotations
@@ -12,11 +16,16 @@ from typing import Any, NamedTuple
 
 import torch
 
-from elastic_train.diloco.updates.snapshot_publisher import INNER
+from elastic_train import runtime
+from elastic_train.diloco.updates.snapshot_publisher import INNER, is_intact
+from elastic_train.machine_limits import usable_memory
 from elastic_train.peer_ckpt.snapshot import Loan
+from elastic_train.replica.checkpoint.storage import NotWritten
 from elastic_train.tensors.shards import local
 
 _STAGING_BYTES = 32 << 20
+_ROOM_FACTOR = 16
+"""A placeholder is filled only if the host has so many times its size free. All its ranks fill theirs at once."""
 
 
 class SnapshotPosition(NamedTuple):
@@ -29,8 +38,13 @@ class SnapshotPosition(NamedTuple):
     """The index of the first element in that tensor, flattened."""
 
 
+class _Placeholder(NamedTuple):
+    flat: torch.Tensor
+    position: SnapshotPosition
+
+
 class HostCopies:
-    """The copies for one checkpoint. They are filled once ``complete`` has returned."""
+    """The copies for one checkpoint. Its writer must ``read`` each of them, and in the end ``close``."""
 
     def __init__(self, loan: Loan | None = None) -> None:
         """
@@ -39,9 +53,14 @@ class HostCopies:
         """
         self._loan = loan
         self._positions: dict[object, SnapshotPosition] = {}
-        self._pending: list[tuple[torch.Tensor, SnapshotPosition]] = []
-        for name, tensor in loan.moments.items() if loan is not None else ():
-            self.register(tensor, SnapshotPosition(INNER, name, 0))
+        self._placeholders: dict[int, _Placeholder] = {}
+        """By their addresses."""
+        self._lock = runtime.Lock()
+        self._failure = ""
+        if loan is not None:
+            loan.on_recall = self._fill_placeholders
+            for name, tensor in loan.moments.items():
+                self.register(tensor, SnapshotPosition(INNER, name, 0))
 
     def register(self, tensor: torch.Tensor, position: SnapshotPosition) -> None:
         """Note where the snapshot has the numbers of a live tensor."""
@@ -64,23 +83,68 @@ class HostCopies:
         """Copy this rank's part of ``source`` into that of a contiguous host tensor with as many numbers."""
         flat = local(target).view(-1)
         if flat.numel() and (position := self._positions.get(_identity(source))) is not None:
-            self._pending.append((flat, position))
+            self._placeholders[flat.data_ptr()] = _Placeholder(flat, position)
         else:
             _copy_to_host(flat, local(source.detach()).reshape(-1))
 
-    def complete(self, on_progress: Callable[[], None] = lambda: None) -> None:
-        """Make the copies from the snapshot, and return it to its owner. For any thread."""
-        if self._loan is None:
-            return
-        with self._loan as snapshot:
-            for target, (section, name, start) in self._pending:
-                target.copy_(snapshot.sections[section][name].view(-1)[start : start + target.numel()])
-                on_progress()
+    def prepare(self, on_progress: Callable[[], None]) -> None:
+        """In the writer's thread, do now what a recall that is sure to come would make the trainer wait for."""
+        if (loan := self._loan) is not None and loan.is_short:
+            self._fill_placeholders(on_progress)
 
-    def abandon(self) -> None:
-        """Return the snapshot unread."""
+    def read(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Return the numbers of a plain tensor of the state, in memory that will not change. For any thread.
+
+        Raises:
+            NotWritten: they are lost.
+        """
+        with self._lock:
+            if self._failure:
+                raise NotWritten(self._failure)
+            placeholder = self._placeholders.get(tensor.data_ptr())
+            return tensor if placeholder is None else self._in_snapshot(placeholder).clone().view_as(tensor)
+
+    def verify(self) -> None:
+        """Raise ``NotWritten`` unless all that was read is the committed state. A write may take hours."""
+        with self._lock:
+            self._check_snapshot()
+            if self._failure:
+                raise NotWritten(self._failure)
+
+    def close(self) -> None:
+        """Return the snapshot to its owner. Nothing can be read afterwards."""
+        with self._lock:
+            self._failure = self._failure or "it was given up"
+            self._end_loan()
+
+    def _fill_placeholders(self, on_progress: Callable[[], None] = lambda: None) -> None:
+        """Fill all of them, also those that were read: after an outage of a store the file begins anew."""
+        with self._lock:
+            self._check_snapshot()
+            for placeholder in () if self._failure else self._placeholders.values():
+                if usable_memory().available < _ROOM_FACTOR * placeholder.flat.nbytes:
+                    self._failure = (
+                        "training needs the memory that it was being written from, and the host has no room for a "
+                        "copy: give the replicas more memory, or use faster storage"
+                    )
+                    break
+                placeholder.flat.copy_(self._in_snapshot(placeholder))
+                on_progress()
+            self._end_loan()
+
+    def _check_snapshot(self) -> None:
+        if self._loan is not None and not is_intact(self._loan.published()):
+            self._failure = "the state has changed in memory since its commit: check the host's memory"
+
+    def _in_snapshot(self, placeholder: _Placeholder) -> torch.Tensor:
+        assert self._loan is not None, "the placeholders end with the loan"
+        section, name, start = placeholder.position
+        return self._loan.published().sections[section][name].view(-1)[start : start + placeholder.flat.numel()]
+
+    def _end_loan(self) -> None:
         if self._loan is not None:
-            self._loan.end()
+            self._loan.has_ended = True
+        self._loan, self._placeholders = None, {}
 
 
 def _identity(tensor: torch.Tensor) -> object:

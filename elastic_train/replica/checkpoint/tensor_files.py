@@ -14,11 +14,13 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any, TypeVar
 
+import torch
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.filesystem import FileSystem
 from torch.distributed.checkpoint.storage import WriteResult
 from torch.futures import Future
 
+from elastic_train.replica.checkpoint.host_copies import HostCopies
 from elastic_train.replica.checkpoint.manifest_file import (
     PIECE,
     TORCH_INDEX,
@@ -41,18 +43,21 @@ _FLUSH_EVERY = 256 << 20
 class TensorFiles(dcp.FileSystemWriter):
     """Writes one checkpoint's tensors, as one file for each rank."""
 
-    def __init__(self, staging: Staging, progress: WriteProgress) -> None:
+    def __init__(self, staging: Staging, progress: WriteProgress, copies: HostCopies) -> None:
         super().__init__(staging.folder.name, sync_files=False)
         self.written: Files = {}
         """In the end, on rank 0: the files of all ranks."""
         self._staging = staging
         self._progress = progress
+        self._copies = copies
         self._lent = self.fs = _LentStream()
 
     def write_data(self, plan: dcp.SavePlan, planner: dcp.SavePlanner) -> Future[list[WriteResult]]:
         name = f"{plan.storage_data.prefix}0.distcp{self._staging.suffix}"
-        write = super().write_data
-        results = self._write_file(name, lambda: write(plan, planner).value())
+        write, reader = super().write_data, _ReadingPlanner(planner, self._copies)
+        # Item by item, because torch's writer holds all tensors of a plan until its end.
+        plans = [dataclasses.replace(plan, items=[item]) for item in plan.items]
+        results = self._write_file(name, lambda: [result for each in plans for result in write(each, reader).value()])
         future: Future[list[WriteResult]] = Future()
         future.set_result([self._measured(result, name) for result in results])
         return future
@@ -107,6 +112,19 @@ def tensor_reader(folder: Location) -> dcp.FileSystemReader:
     return reader
 
 
+class _ReadingPlanner(dcp.DefaultSavePlanner):
+    """Gives torch's writer the numbers of a placeholder in its place."""
+
+    def __init__(self, planner: dcp.SavePlanner, copies: HostCopies) -> None:
+        super().__init__()
+        self._planner = planner
+        self._copies = copies
+
+    def resolve_data(self, write_item: dcp.WriteItem) -> torch.Tensor | io.BytesIO:
+        content = self._planner.resolve_data(write_item)
+        return self._copies.read(content) if isinstance(content, torch.Tensor) else content
+
+
 @dataclasses.dataclass(frozen=True)
 class _MeasuredResult(WriteResult):
     entry: dict[str, Any]
@@ -123,6 +141,9 @@ class _HashingStream(io.RawIOBase):
         self._progress = progress
         self._is_disk = is_disk
         self._flushed = 0
+
+    def close(self) -> None:
+        """torch closes it after each item."""
 
     def tell(self) -> int:
         return self.digest.size

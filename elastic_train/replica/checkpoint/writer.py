@@ -1,6 +1,6 @@
 """Writes one checkpoint at a time, in a background thread.
 
-The state is copied first (``host_copies``), so training continues during the write. A failed write loses only that
+The state lies on the host (``host_copies``), so training continues during the write. A failed write loses only that
 checkpoint: the replicas still hold the state. A write has no time limit. It hangs only if no rank makes progress or
 waits for storage.
 """
@@ -112,6 +112,7 @@ class CheckpointWriter:
         self._group = _new_group()
         self._thread: runtime.Thread | None = None
         self._progress = WriteProgress()
+        self._copies = HostCopies()
         self._writes = 0
         self._is_stalled = False
         self._clearing = runtime.Thread(target=self._clear_leftovers, args=(pulse_s,), name="leftovers", daemon=True)
@@ -139,7 +140,7 @@ class CheckpointWriter:
         """Wait for the previous write, then start writing ``state``. Its host tensors must not change any more.
 
         Args:
-            copies: of ``state``, which the write completes first. None: it is complete.
+            copies: that ``state`` was made by, which the write closes. None: it is complete.
             size: estimated bytes of all ranks, for the message about a full disk.
             notes_failure: whether a failure goes to ``on_failed``.
         """
@@ -153,7 +154,8 @@ class CheckpointWriter:
             self._group = _new_group()
         self._progress, self._writes = WriteProgress(), self._writes + 1
         staging = Staging.of(self._folder, self._slot, self._incarnation, info.step, self._writes)
-        arguments = (state, copies or HostCopies(), info, staging, self._progress, size, notes_failure)
+        self._copies = copies or HostCopies()
+        arguments = (state, self._copies, info, staging, self._progress, size, notes_failure)
         self._thread = runtime.Thread(target=self._write, args=arguments, name="checkpoint", daemon=True)
         self._thread.start()
 
@@ -193,6 +195,7 @@ class CheckpointWriter:
         write = ReplicaWrite.of(self._replica_group.gather(self._progress.encode(is_alive)))
         if write.is_alive and write.has_failed and not write.is_in_storage and write.still_s > _ABANDON_S:
             self._progress.error = self._progress.error or _ANOTHER_RANK
+            self._copies.close()
             self._thread, write = None, write._replace(is_alive=False)
         stalls = write.is_in_storage and write.still_s > self._stall_s
         if stalls and not self._is_stalled:
@@ -228,16 +231,19 @@ class CheckpointWriter:
         began, group = runtime.monotonic(), self._group
         with self.show_pulse():
             try:
-                with _fail_together(group):
-                    copies.complete(progress.record_progress)
                 with side_stream(self._device):
-                    with _fail_together(group), progress.in_storage():
-                        # No rank may write before the staging folder is cleared.
-                        if self._is_rank_0:
-                            self._clearing.join()
-                            staging.prepare()
-                    files = TensorFiles(staging, progress)
-                    dcp.save(dict(state), storage_writer=files, process_group=group)
+                    with contextlib.closing(copies):
+                        with _fail_together(group):
+                            copies.prepare(progress.record_progress)
+                        with _fail_together(group), progress.in_storage():
+                            # No rank may write before the staging folder is cleared.
+                            if self._is_rank_0:
+                                self._clearing.join()
+                                staging.prepare()
+                        files = TensorFiles(staging, progress, copies)
+                        dcp.save(dict(state), storage_writer=files, process_group=group)
+                        with _fail_together(group):
+                            copies.verify()
                     with _fail_together(group), progress.in_storage():
                         checkpoint = self._finish(files, staging, info, progress) if self._is_rank_0 else None
                 if checkpoint is not None:

@@ -48,7 +48,7 @@ _WORKING_BUCKETS = 6
 """The temporaries of an accelerator that encodes one bucket, and makes the outer step of another."""
 _CODEC_BUCKETS = 5
 """The additional temporaries with compression."""
-_HASH_BYTES, _HASHED_AT_ONCE = 16, 1 << 22
+_HASH_BYTES, _HASHED_AT_ONCE = 12, 1 << 24
 """Temporaries of the hash on an accelerator: bytes for each number, and how many numbers at most."""
 _HELD_PIECES = 2
 """A donor's host copies, each with its moments. A joiner holds less: one, and its gradients of a few steps."""
@@ -147,7 +147,7 @@ class Memory:
     device: tuple[Item, ...]
     host: tuple[Item, ...]
     spare: int
-    """Maximum extra host bytes for a joiner: a snapshot that is kept for a slow one, or pieces of the state."""
+    """Maximum extra host bytes for a snapshot that is kept for a slow joiner or write, or for pieces of the state."""
 
     @property
     def on_device(self) -> int:
@@ -196,7 +196,7 @@ def _memory_of_phase(config: RunConfig, accelerated: bool) -> Memory:
         *(states if offloads else ()),
         *_outer_state(config, share, "host"),
         # A stopped run writes one without checkpoint.enable too.
-        Item(name=_CHECKPOINT_COPY, size=checkpoint_bytes(config, share)),
+        Item(name=_CHECKPOINT_COPY, size=_checkpoint_copy(config, share)),
         *(() if exchanges_on_device else outer),
         *beside_the_rank(config, "host"),
         Item(
@@ -399,8 +399,17 @@ def ranks_on_host(config: RunConfig) -> int:
     return config.orchestrator.procs_per_replica // config.orchestrator.hosts_per_replica
 
 
+def _checkpoint_copy(config: RunConfig, share: Share) -> int:
+    """Return the bytes of a checkpoint that are not written from a snapshot (``replica/checkpoint/host_copies.py``)."""
+    size = checkpoint_bytes(config, share)
+    # A single snapshot is overwritten at the next sync.
+    if config.diloco.traits.outer_state is not OuterStateKind.FLAT or config.peer_ckpt.snapshots == 1:
+        return size
+    return size - moment_bytes(config, share) - 2 * OUTER_BYTES * share.trained
+
+
 def _spare(config: RunConfig, share: Share) -> int:
-    """Return the extra bytes for a slow peer. An anchor on the accelerator needs none: it is published as a copy."""
+    """Return the extra bytes for a slow peer or write. An anchor on the accelerator is copied, and needs none."""
     if config.diloco.traits.averages_gradients:
         return _HELD_PIECES * min(3 * PIECE_BYTES, trained_state_bytes(config, share))
     keeps = config.diloco.traits.outer_state is OuterStateKind.FLAT and config.peer_ckpt.snapshots > 1

@@ -9,7 +9,9 @@ from collections.abc import Iterator, Mapping
 from pathlib import PosixPath
 from typing import IO, Any
 
+from elastic_train.replica.checkpoint.host_copies import HostCopies
 from elastic_train.replica.checkpoint.manifest_file import Digest
+from elastic_train.replica.checkpoint.storage import NotWritten
 from elastic_train.replica.checkpoint.unfinished import Staging
 from elastic_train.replica.checkpoint.write_progress import WriteProgress
 from scripts.explore.kernel import KERNEL
@@ -79,8 +81,9 @@ class DiskPath(PosixPath):
 class TensorFiles:
     """As ``checkpoint.tensor_files.TensorFiles``, with one file for each rank."""
 
-    def __init__(self, staging: Staging, progress: WriteProgress) -> None:
+    def __init__(self, staging: Staging, progress: WriteProgress, copies: HostCopies) -> None:
         self.written: dict[str, Any] = {}
+        self.copies = copies
         self._folder = staging.folder
         self._progress = progress
 
@@ -94,13 +97,16 @@ class TensorFiles:
 def save(entries: Mapping[str, Any], *, storage_writer: TensorFiles, process_group: RankGroup) -> None:
     """As ``torch.distributed.checkpoint.save``: it fails on all ranks or on none."""
     sleep(_WRITE_S * KERNEL.chance.random())
-    outcome: Mapping[str, Any] | OSError = storage_writer.written
+    outcome: Mapping[str, Any] | Exception = storage_writer.written
     try:
+        if "moments" in entries:
+            read = storage_writer.copies.read
+            entries = {**entries, "moments": {name: read(each).numpy() for name, each in entries["moments"].items()}}
         storage_writer.enclose(_file_of(DISTRIBUTED.get_rank()), pickle.dumps(entries))
-    except OSError as error:
+    except (OSError, NotWritten) as error:
         outcome = error
     for other in process_group.start("save", outcome)():
-        if isinstance(other, OSError):
+        if isinstance(other, Exception):
             raise other
         storage_writer.written = {**storage_writer.written, **other}
 

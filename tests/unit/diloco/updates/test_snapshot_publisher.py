@@ -432,26 +432,57 @@ def test_the_newest_snapshot_is_known_after_its_outer_state_was_retired(publishi
 # -- a loan ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_snapshot_is_lent_before_it_is_made_and_not_overwritten_until_it_is_back(server: Server) -> None:
-    publishing, may_copy = Publishing(server, snapshots=1), threading.Event()
+def test_a_snapshot_is_lent_before_it_is_made_and_recalled_before_it_is_overwritten(server: Server) -> None:
+    publishing, may_copy, recalled = Publishing(server, snapshots=1), threading.Event(), []
     publishing.rank.at_copy = lambda: may_copy.wait(TIMEOUT_S)
     assert publishing.publisher.lend() is None
     publishing.publisher.publish(HEADER)
-    loan, waits = publishing.publisher.lend(), threading.Event()
-    wait = loan.wait
-    loan.wait = lambda: (waits.set(), wait())
+    loan = publishing.publisher.lend()
+    loan.on_recall = lambda: recalled.append(float(loan.published().sections[INNER]["0.0.step"]))
     may_copy.set()
     publishing.publisher.wait_until_copied()
     publishing.rank.optimizer_steps()
 
-    with loan as snapshot:
-        trainer = threading.Thread(target=publishing.publish, kwargs={"outer_step": 4})
-        trainer.start()
-        assert waits.wait(TIMEOUT_S)
-        assert snapshot.sections[INNER]["0.0.step"] == 4
-    trainer.join()
+    publishing.publish(outer_step=4)
 
-    assert snapshot.sections[INNER]["0.0.step"] == 5
+    assert (loan.is_short, recalled) == (True, [4])
+    assert loan.published().sections[INNER]["0.0.step"] == 5
+
+
+def test_a_lent_snapshot_is_kept_in_one_spare_until_its_loan_ends(publishing: Publishing) -> None:
+    lent = train_and_show(publishing, 0)
+    before, loan = content(lent), publishing.publisher.lend()
+    loan.on_recall = lambda: pytest.fail("the loan was recalled")
+
+    for outer_step in range(1, 9):
+        train_and_show(publishing, outer_step)
+    assert content(lent) == before
+    loan.has_ended = True
+    train_and_show(publishing, 9)
+
+    assert lent.is_retired(INNER)
+    assert len({shown.sections[OUTER]["0.anchor"].data_ptr() for shown in publishing.server.shown}) == 3
+    assert len({shown.sections[INNER]["0.0.exp_avg"].data_ptr() for shown in publishing.server.shown}) == 2
+
+
+@pytest.mark.parametrize("read_step", [1, 2, 5])
+def test_a_peer_that_reads_a_later_snapshot_has_the_loan_recalled(publishing: Publishing, read_step: int) -> None:
+    lent, recalled = train_and_show(publishing, 0), []
+    before, loan = content(lent), publishing.publisher.lend()
+
+    def on_recall() -> None:
+        recalled.append(content(lent))
+        loan.has_ended = True
+
+    loan.on_recall = on_recall
+    slow = [train_and_show(publishing, outer_step) for outer_step in range(1, read_step + 1)][-1]
+    wanted = content(slow)
+    with slow.reading(INNER, lambda: pytest.fail("the reader was cut off")):
+        for outer_step in range(read_step + 1, read_step + 9):
+            train_and_show(publishing, outer_step)
+        assert content(slow) == wanted
+
+    assert recalled == [before]
 
 
 def test_a_snapshot_whose_memory_a_transfer_took_is_not_lent(server: Server) -> None:
@@ -463,13 +494,12 @@ def test_a_snapshot_whose_memory_a_transfer_took_is_not_lent(server: Server) -> 
     assert publishing.publisher.lend() is None
 
 
-def test_a_snapshot_that_fails_ends_its_loan(publishing: Publishing) -> None:
+def test_the_borrower_of_a_snapshot_that_fails_gets_the_error(publishing: Publishing) -> None:
     may_fail = threading.Event()
     publishing.rank.at_copy = lambda: (may_fail.wait(TIMEOUT_S), 1 / 0)
     publishing.publisher.publish(HEADER)
     loan = publishing.publisher.lend()
     may_fail.set()
 
-    with pytest.raises(ZeroDivisionError), loan:
-        pass
-    loan.wait()
+    with pytest.raises(ZeroDivisionError):
+        loan.published()

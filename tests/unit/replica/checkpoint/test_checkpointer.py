@@ -57,8 +57,8 @@ def test_without_memory_for_a_copy_the_replica_trains_on(rank, monkeypatch):
     def fail(*arguments):
         raise RuntimeError("DefaultCPUAllocator: can't allocate memory")
 
-    ended_loans = []
-    rank.engine.lend_snapshot = lambda: SimpleNamespace(moments={}, end=lambda: ended_loans.append(None))
+    loan = SimpleNamespace(moments={}, has_ended=False)
+    rank.engine.lend_snapshot = lambda: loan
     rank.state.counters.step = 7
     monkeypatch.setattr(checkpointing, "copy_full_state", fail)
     monkeypatch.setattr(checkpointing, "copy_parameters", fail)
@@ -68,7 +68,7 @@ def test_without_memory_for_a_copy_the_replica_trains_on(rank, monkeypatch):
         rank.checkpointer.save(rank.engine, full=False, wait=True)
     rank.checkpointer.close()
 
-    assert (len(rank.notes), rank.saved, len(ended_loans)) == (1, [], 1)
+    assert (len(rank.notes), rank.saved, loan.has_ended) == (1, [], True)
     assert "no checkpoint of step 7: a rank could not copy its state" in rank.notes[0]
     assert rank.failed == [{"outer_step": 3, "inner_step": 7, "error": rank.notes[0]}]
 

@@ -230,14 +230,21 @@ def test_the_estimated_size_is_that_of_the_tensors(settings: dict[str, Any]) -> 
 
 
 @pytest.mark.parametrize(
-    ("dtype", "diloco"),
-    [("float32", {}), ("float32", {"overlap_steps": 1}), ("bfloat16", {}), ("float32", {"engine": "torchft"})],
+    ("dtype", "diloco", "beside_snapshots"),
+    [
+        ("float32", {}, 0),
+        ("float32", {"overlap_steps": 1}, 4),
+        ("bfloat16", {}, 2),
+        ("float32", {"engine": "torchft"}, 12),
+    ],
 )
-def test_the_dry_run_plans_host_memory_for_the_copy(dtype, diloco):
+def test_the_dry_run_plans_host_memory_for_what_no_snapshot_has(dtype, diloco, beside_snapshots):
     replica = make_replica(dtype=getattr(torch, dtype), **diloco)
     config = dataclasses.replace(replica.config, training=TrainingConfig(dtype=dtype))
-    (planned,) = (item.size for item in memory_of(config).host if item.name == "copy for a checkpoint")
-    assert planned / share_of(config).numel == replica.estimate_bytes() / NUMEL
+    single = dataclasses.replace(config, peer_ckpt=dataclasses.replace(config.peer_ckpt, snapshots=1))
+
+    assert memory_of(config).checkpoint_copy / share_of(config).numel == beside_snapshots
+    assert memory_of(single).checkpoint_copy / share_of(config).numel == replica.estimate_bytes() / NUMEL
 
 
 def test_the_estimated_size_has_one_moment_of_muon() -> None:

@@ -1,0 +1,150 @@
+"""A checkpoint is written from the snapshot of its commit, however far training has gone meanwhile."""
+
+import threading
+import weakref
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
+
+from elastic_train.diloco.updates.committed_state import CommittedState
+from elastic_train.diloco.updates.outer_state import flatten
+from elastic_train.diloco.updates.snapshot_publisher import INNER, OUTER, SnapshotPublisher
+from elastic_train.replica.checkpoint import host_copies
+from elastic_train.replica.checkpoint.host_copies import HostCopies
+from elastic_train.replica.checkpoint.storage import NotWritten
+from elastic_train.replica.training_state import moments
+from tests.support.checkpointed_replicas import END_S, RecordedWriter, make_replica
+from tests.support.healing import commit_at
+from tests.support.replica_groups import Alone, group_of_one
+
+
+class SlowCopies(HostCopies):
+    """The writer stalls at its third tensor, until ``may_go_on``."""
+
+    def __init__(self, loan):
+        super().__init__(loan)
+        self.has_stalled, self.may_go_on = threading.Event(), threading.Event()
+        self.reads, self.copied, self.most_held = 0, [], 0
+
+    def read(self, tensor):
+        self.reads += 1
+        if self.reads == 3:
+            self.has_stalled.set()
+            assert self.may_go_on.wait(END_S)
+        numbers = super().read(tensor)
+        if numbers is not tensor:
+            self.copied.append(weakref.ref(numbers.untyped_storage()))
+        self.most_held = max(self.most_held, sum(storage() is not None for storage in self.copied))
+        return numbers
+
+
+class Rank:
+    """A replica with the part of an engine that publishes, which has begun a checkpoint of its first commit."""
+
+    def __init__(self, folder, snapshots=2):
+        self.replica, self.recorded = make_replica(), RecordedWriter(folder / "checkpoints")
+        (self.fragment,) = fragments = flatten(self.replica.model_parts, device=torch.device("cpu"), pin_memory=False)
+        hooks = SimpleNamespace(
+            on_fault_point=lambda point: None, counters=dict, moments=lambda: moments(self.replica.optimizers)
+        )
+        server = SimpleNamespace(publish=lambda snapshot: None)
+        self.publisher = SnapshotPublisher(server, fragments, hooks, snapshots=snapshots)
+        self.replica.engine = SimpleNamespace(
+            anchor=lambda: {"0": self.fragment.committed.anchor},
+            momentum=lambda: {"0": self.fragment.committed.momentum},
+        )
+        self.commit()
+        self.expected = tensors_in(RecordedWriter(folder / "expected").write(self.replica))
+        self.copies = SlowCopies(self.publisher.lend())
+        self.recorded.writer.start(self.replica.copy(self.copies), self.replica.info, copies=self.copies)
+        assert self.copies.has_stalled.wait(END_S)
+
+    def commit(self):
+        self.replica.train(1)
+        self.publisher.retire_candidate_of(self.fragment)
+        self.fragment.read_parameters(self.fragment.candidate.anchor)
+        self.fragment.candidate.momentum.normal_()
+        self.fragment.swap()
+        self.publisher.publish(CommittedState([self.fragment], Alone()).header(commit_at(self.replica.counters.step)))
+        self.publisher.wait_until_published()
+
+    def finish(self):
+        self.copies.may_go_on.set()
+        self.recorded.writer.wait()
+        torch.testing.assert_close(tensors_in(self.recorded.saved[-1]), self.expected, rtol=0, atol=0)
+
+
+def tensors_in(checkpoint):
+    """As torch itself reads them."""
+    file = checkpoint.path.parent.with_suffix(".pt")
+    dcp_to_torch_save(checkpoint.path, file)
+    state = torch.load(file, weights_only=False)
+    moments = {name: value for name, value in state["optimizer"].items() if isinstance(value, torch.Tensor)}
+    assert moments
+    return {"weight": state["weight"], "bias": state["bias"], "outer": state["outer_momentum"], **moments}
+
+
+@pytest.fixture(autouse=True)
+def alone():
+    with group_of_one():
+        yield
+
+
+def test_a_slow_write_has_the_state_of_its_commit_and_never_holds_a_whole_copy(tmp_path):
+    rank = Rank(tmp_path)
+
+    for _ in range(5):
+        rank.commit()
+    rank.finish()
+
+    # Two tensors, each with two moments, a count of steps and an outer momentum.
+    assert len(rank.copies.copied) == 10
+    assert rank.copies.most_held <= 2
+
+
+def test_a_write_goes_on_from_a_copy_when_a_heal_takes_the_snapshots_memory(tmp_path):
+    rank = Rank(tmp_path)
+    rank.commit()
+
+    rank.publisher.make_room([INNER, OUTER])
+    for _ in range(3):
+        rank.commit()
+    rank.finish()
+
+    assert len(rank.copies.copied) <= 2
+
+
+def test_a_single_snapshot_is_copied_before_the_storage_is_asked(tmp_path):
+    rank = Rank(tmp_path, snapshots=1)
+    assert not rank.copies.copied
+
+    for _ in range(3):
+        rank.commit()
+    rank.finish()
+
+
+def test_a_checkpoint_is_given_up_rather_than_exhaust_the_hosts_memory(tmp_path, monkeypatch):
+    rank = Rank(tmp_path)
+    monkeypatch.setattr(host_copies, "usable_memory", lambda: SimpleNamespace(available=0))
+
+    rank.publisher.retire(INNER)
+
+    with pytest.raises(NotWritten, match="no room for a copy"):
+        rank.finish()
+    assert not rank.recorded.saved
+
+
+@pytest.mark.parametrize("is_recalled", [False, True])
+@pytest.mark.parametrize(("section", "name"), [(OUTER, "0.anchor"), (INNER, "0.0.exp_avg")])
+def test_a_snapshot_that_is_damaged_during_the_write_gives_no_checkpoint(tmp_path, section, name, is_recalled):
+    rank = Rank(tmp_path)
+
+    rank.publisher.newest.sections[section][name].view(-1).view(torch.int32)[0] ^= 1
+    if is_recalled:
+        rank.publisher.retire(INNER)
+
+    with pytest.raises(NotWritten, match="changed in memory"):
+        rank.finish()
+    assert not rank.recorded.saved
