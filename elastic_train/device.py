@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import os
 import resource
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -123,27 +124,40 @@ def page_unlock(address: int, device: torch.device | None = None) -> None:
     torch.cuda.cudart().cudaHostUnregister(address)  # type: ignore[no-untyped-call]
 
 
-def new_stream(device: torch.device) -> torch.cuda.Stream | None:
-    """Return a stream for ``side_stream``. A CPU has none."""
-    return torch.cuda.Stream(device) if device.type == "cuda" else None  # type: ignore[no-untyped-call]
+def read_scalars(scalars: Iterable[torch.Tensor | float]) -> list[Any]:
+    """Return scalars as Python's numbers. It waits for an accelerator once for each type, not for each scalar."""
+    numbers: list[Any] = list(scalars)
+    alike = defaultdict(list)
+    for index, scalar in enumerate(numbers):
+        # A subclass, such as DTensor, may have its own way to a number.
+        if type(scalar) is torch.Tensor and not scalar.is_cpu:
+            alike[scalar.device, scalar.dtype].append(index)
+        elif isinstance(scalar, torch.Tensor):
+            numbers[index] = scalar.item()
+    for indices in alike.values():
+        stacked = torch.stack([numbers[index].reshape(()) for index in indices])
+        for index, number in zip(indices, stacked.tolist(), strict=True):
+            numbers[index] = number
+    return numbers
+
+
+def new_stream(device: torch.device) -> torch.cuda.Stream:
+    return torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
 
 
 @contextmanager
-def side_stream(
-    device: torch.device, *, after_main: bool = True, stream: torch.cuda.Stream | None = None
-) -> Iterator[None]:
+def side_stream(device: torch.device, *, after_main: bool = True) -> Iterator[None]:
     """Run this thread's work on a separate stream of ``device``, and wait for it on exit. No effect on a CPU.
 
     It also selects ``device``, because a new thread defaults to the first accelerator.
 
     Args:
         after_main: first wait for the main stream's queued work. Unnecessary for memory that it never used.
-        stream: the stream to use. None: create one.
     """
-    stream = stream or new_stream(device)
-    if stream is None:
+    if device.type != "cuda":
         yield
         return
+    stream = new_stream(device)
     torch.cuda.set_device(device)
     if after_main:
         stream.wait_stream(torch.cuda.default_stream(device))

@@ -37,6 +37,14 @@ def asks_for_accelerators(config: RunConfig) -> str:
     return next((key for key, is_asking in asks.items() if is_asking), "")
 
 
+def uses_nccl_on_cuda(config: RunConfig) -> bool:
+    """Return whether the replicas exchange by NCCL itself, as far as the config and this environment's torch tell."""
+    scheduler = config.scheduler
+    names_amd = any(name.startswith("amd.com/") for name in scheduler.kubernetes.resources)
+    names_amd |= scheduler.skypilot.accelerators.upper().startswith("MI")
+    return config.diloco.backend == "nccl" and not names_amd and "rocm" not in version("torch")
+
+
 def accelerator_problem(config: RunConfig) -> str:
     """Return why the accelerators that a checked config asks for cannot train it; else an empty string."""
     problems = refused_by_accelerators(config) if asks_for_accelerators(config) else ()

@@ -6,6 +6,7 @@ import math
 from collections.abc import Collection, Iterator
 from dataclasses import replace
 
+from elastic_train.config.accelerator_limits import uses_nccl_on_cuda
 from elastic_train.config.key_conditions import misplaced, unsupported
 from elastic_train.config.keys import Problem, value_of
 from elastic_train.config.model.schema import is_wrapped
@@ -13,10 +14,15 @@ from elastic_train.config.schema import RunConfig
 from elastic_train.config.timeouts import Adapted, adapted_timeouts
 from elastic_train.config.validation_checks import validation_problems
 
+_OVERLAP = "diloco.overlap_backward"
+_NCCL_BUCKET_MB = 128
+"""Each bucket costs the host some twenty launches, and the GPU needs memory for up to 18 of them."""
+
 
 def adapted(config: RunConfig, chosen: Collection[str]) -> list[Adapted]:
     """Return new values for the defaults that contradict the ``chosen`` keys."""
-    return [*adapted_timeouts(config, chosen), *(change for change in _implied(config) if change.key not in chosen)]
+    implied = (*_implied(config), *_for_nccl(config, chosen))
+    return [*adapted_timeouts(config, chosen), *(change for change in implied if change.key not in chosen)]
 
 
 def ignored(config: RunConfig, chosen: Collection[str]) -> Iterator[Problem]:
@@ -30,6 +36,18 @@ def ignored(config: RunConfig, chosen: Collection[str]) -> Iterator[Problem]:
         evaluating = replace(config, validation=replace(config.validation, enable=True))
         yield from validation_problems(evaluating)
         yield from (problem for problem in unsupported(evaluating) if problem.keys[0].startswith("validation."))
+
+
+def _for_nccl(config: RunConfig, chosen: Collection[str]) -> Iterator[Adapted]:
+    """Yield the defaults of an exchange that works in place on the GPU. It needs no note: the keys' help says them."""
+    diloco = config.diloco
+    if not uses_nccl_on_cuda(config):
+        return
+    if diloco.traits.averages_gradients and _OVERLAP not in chosen:
+        diloco = replace(diloco, overlap_backward=False)
+        yield Adapted(_OVERLAP, False, "")
+    if diloco.traits.syncs_in_buckets and not diloco.overlaps:
+        yield Adapted("diloco.bucket_mb", _NCCL_BUCKET_MB, "")
 
 
 def _implied(config: RunConfig) -> Iterator[Adapted]:

@@ -41,7 +41,8 @@ class DilocoConfig:
 
     overlap_backward: bool = True
     """Exchange gradients while the backward pass runs. With diloco.backend = "nccl" the library then needs a process of
-    its own, and copies through host memory; on CUDA with a fast fabric, false may be faster."""
+    its own, and copies through host memory. On CUDA two processes only take turns on a GPU, so there the default with
+    "nccl" is false."""
 
     sync_every: PositiveInt = 20
     """The averaging interval, H in DiLoCo. Inner steps from one outer sync to the next. With averaged gradients: steps
@@ -97,7 +98,8 @@ class DilocoConfig:
     feedback). Gradients travel as bf16 at the least, and without error feedback."""
 
     bucket_mb: PositiveInt = 32
-    """Bucket size: megabytes sent in one collective. Larger buckets are faster and take more memory."""
+    """Bucket size: megabytes sent in one collective. Larger buckets are faster and take more memory. With
+    diloco.backend = "nccl" on CUDA the default is 128, unless the exchange overlaps with training."""
 
     anchor_device: Literal["host", "device"] = "host"
     """Location of the anchor (the parameters of the last sync) and the outer optimizer: host memory or the accelerator.

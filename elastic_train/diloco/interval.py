@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 import torch
 
+from elastic_train.device import read_scalars
 from elastic_train.diloco.schedule import OuterSchedule
 
 
@@ -94,7 +95,8 @@ class Interval:
         # A step without labels has no mean, which may show as NaN.
         losses = [(loss, step.labels) for loss, step in self._losses if step.labels]
         labels = sum(count for _, count in losses)
-        return sum(loss.item() * count for loss, count in losses) / labels if labels else None
+        values = read_scalars(loss for loss, _ in losses)
+        return sum(value * count for value, (_, count) in zip(values, losses, strict=True)) / labels if labels else None
 
     @property
     def grad_norm(self) -> float | None:

@@ -36,6 +36,7 @@ class NcclCommunicator:
         self._connect = connect
         self._backend: Any = None
         self._aborted = runtime.Event()
+        self._launching = runtime.Lock()
 
     def connect(self, setup: Setup) -> None:
         self._setup = setup
@@ -43,12 +44,13 @@ class NcclCommunicator:
 
     def run(self, operation: Operation) -> None:
         backend = self._backend
-        self._check(backend)
         if operation.tensor.is_cuda:
             # After an abort the caller frees them, while the library's kernel may still run.
             for tensor in (operation.tensor, operation.result):
                 tensor.record_stream(torch.cuda.current_stream())
-        work = operation.start(backend, self._setup.backstop)
+        with self._launching:
+            self._check(backend)
+            work = operation.start(backend, self._setup.backstop)
         # Only the stream waits here.
         work.wait()
         has_ended = torch.cuda.current_stream().record_event().query if operation.tensor.is_cuda else work.is_completed
@@ -65,7 +67,17 @@ class NcclCommunicator:
         backend, self._backend = self._backend, None
         if backend is not None:
             # The library's abort may block.
-            runtime.Thread(target=backend.abort, name="exchange_abort", daemon=True).start()
+            runtime.Thread(target=self._abort, args=(backend,), name="exchange_abort", daemon=True).start()
+
+    def _abort(self, backend: Any) -> None:
+        """Abort the backend once no operation is being launched.
+
+        NCCL launches in a job of its own, which lasts while it connects to a peer for the first time. torch's abort
+        first revokes the communicator, and NCCL 2.30 then frees that job twice: a peer's death would crash this
+        survivor. Waiting costs nothing. No kernel of this group runs during a launch, and the caller has gone on.
+        """
+        with self._launching:
+            backend.abort()
 
     def _check(self, backend: Any) -> None:
         if self._aborted.is_set():

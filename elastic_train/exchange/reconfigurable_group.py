@@ -109,11 +109,12 @@ class Group:
         self._last_setup_s = runtime.monotonic() - began
 
     def start(self, operation: Operation, *, metadata: bool = False) -> Pending:
-        """Start an operation on tensors of ``device``. Metadata lies on the host, and always travels over gloo."""
+        """Start an operation on tensors of ``device``, after the work that this thread's stream has queued.
+
+        Metadata lies on the host, and always travels over gloo.
+        """
         if self._session is None:
             raise ExchangeError("the group was never set up")
-        if operation.tensor.is_cuda:
-            torch.cuda.current_stream(operation.tensor.device).synchronize()
         return self._session.start(operation, metadata)
 
     def abort(self, reason: str = "the group was aborted") -> None:

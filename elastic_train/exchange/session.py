@@ -58,8 +58,11 @@ class Session:
         return self._submit("set-up", self._connect_library, self._setup.timeout_s)
 
     def start(self, operation: Operation, metadata: bool) -> Pending:
-        run = self.gloo.run if metadata or self._library is None else self._run_on_library
-        return self._submit(operation.kind, partial(run, operation), self._setup.timeout_s)
+        if metadata or self._library is None:
+            return self._submit(operation.kind, partial(self.gloo.run, operation), self._setup.timeout_s)
+        tensor = operation.tensor
+        written = torch.cuda.current_stream(tensor.device).record_event() if tensor.is_cuda else None
+        return self._submit(operation.kind, partial(self._run_on_library, operation, written), self._setup.timeout_s)
 
     def wait_for(self, pending: Pending) -> None:
         while True:
@@ -143,7 +146,9 @@ class Session:
                 raise ExchangeError(self.failure)
             self._data_communicator.connect(self._setup)
 
-    def _run_on_library(self, operation: Operation) -> None:
+    def _run_on_library(self, operation: Operation, written: torch.cuda.Event | None) -> None:
         self._connect_library()
         assert self._data_communicator is not None
+        if written is not None:
+            torch.cuda.current_stream().wait_event(written)
         self._data_communicator.run(operation)

@@ -34,6 +34,9 @@ def set_environment(incarnation: Incarnation) -> None:
     if config.diloco.backend == "nccl":
         # NCCL would connect replicas of one host by shared memory, which a death leaves broken.
         os.environ.setdefault("NCCL_HOSTID", f"{incarnation.host}-replica-{incarnation.slot}")
+        # NCCL would leave most connections to a group's first collective. The sync would wait for them then, and a
+        # second death soon after a first would strike in the middle of that.
+        os.environ.setdefault("NCCL_RUNTIME_CONNECT", "0")
     # torchtitan warns unless the rank with the pipeline's loss keeps its log. All ranks keep theirs.
     os.environ.setdefault("LOG_RANK", ",".join(map(str, range(config.orchestrator.procs_per_replica))))
 

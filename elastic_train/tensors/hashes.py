@@ -7,26 +7,26 @@ The keys are odd, so every change of one word shows. Other accidental changes ar
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cache
 
 import torch
 import xxhash
-from torch.nn.functional import pad
 
 from elastic_train import host_kernels
 from elastic_train.host_kernels import KEYS, ROW, ROW_KEY_FACTORS
 from elastic_train.tensors.shards import local
 
-_AT_ONCE = 1 << 22
-"""Words that an accelerator multiplies in one operation. Each takes 16 bytes meanwhile."""
+_AT_ONCE = 1 << 24
+"""Words that an accelerator multiplies in one operation, in whole rows. Each takes up to 12 bytes meanwhile."""
 
 
 def hash_tensors(tensors: Mapping[str, torch.Tensor]) -> int:
     """Signed 64-bit hash of the names and the bytes of this rank's part of tensors, the same on every device."""
     shards = {name: local(tensors[name].detach()) for name in sorted(tensors)}
-    # All are queued before an accelerator is waited for.
-    sums = [hash_sum(shard) for shard in shards.values()]
+    words = [_words(shard) for shard in shards.values()]
+    of_device = iter(sums_on_device([each for each in words if not each.is_cpu]))
+    sums = [hash_sum(each) if each.is_cpu else next(of_device) for each in words]
     return combine(
         value
         for (name, shard), total in zip(shards.items(), sums, strict=True)
@@ -70,17 +70,58 @@ def hash_sum(tensor: torch.Tensor, start: int = 0) -> torch.Tensor:
 
 def sum_on_device(words: torch.Tensor, start: int) -> torch.Tensor:
     """Compute ``hash_sum`` of int32 ``[n]`` with torch's operations."""
-    total = torch.zeros((), dtype=torch.int64, device=words.device)
-    for offset in range(0, words.numel(), _AT_ONCE):
-        piece, (first, before) = words[offset : offset + _AT_ONCE], divmod(start + offset, ROW)
-        after = -(before + piece.numel()) % ROW
-        rows = (pad(piece, (before, after)) if before or after else piece).view(-1, ROW)
-        keys = torch.arange(first + 1, first + 1 + len(rows), device=words.device)
-        for factor in ROW_KEY_FACTORS:
-            keys *= factor
-            keys ^= keys >> 32
-        total += (rows.to(torch.int64).mul_(_column_keys(words.device)).sum(dim=1) * (keys | 1)).sum()
-    return total
+    return _row_sums([words], start).sum()
+
+
+def sums_on_device(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    """Return ``hash_sum`` of each of many int32 ``[n]`` on the host. It waits for their accelerator once."""
+    if not tensors:
+        return []
+    counts = [_row_count(words, 0) for words in tensors]
+    return [rows.sum() for rows in _row_sums(tensors, 0).cpu().split_with_sizes(counts)]
+
+
+def _row_sums(tensors: Sequence[torch.Tensor], start: int) -> torch.Tensor:
+    """Return what each row adds to its tensor's sum, for one tensor after the other. Each begins at ``start``.
+
+    A model has hundreds of tensors, and launching a few kernels for each would take longer than the work. So their
+    rows are joined.
+    """
+    device, before = tensors[0].device, start % ROW
+    column_keys, zeros = _column_keys(device), _zero_row(device)
+    row_keys = _joined([_row_keys(device, start // ROW, _row_count(words, start)) for words in tensors])
+    whole_rows = [
+        part for words in tensors for part in (zeros[:before], words, zeros[: -(before + words.numel()) % ROW])
+    ]
+    sums, done = torch.empty_like(row_keys), 0
+    for batch in _batches(whole_rows, _AT_ONCE):
+        rows = _joined(batch).view(-1, ROW)
+        torch.sum(rows * column_keys, dim=1, out=sums[done : done + len(rows)])
+        done += len(rows)
+    return sums.mul_(row_keys)
+
+
+def _row_count(words: torch.Tensor, start: int) -> int:
+    return -(-(start % ROW + words.numel()) // ROW)
+
+
+def _batches(tensors: Iterable[torch.Tensor], numel: int) -> Iterator[list[torch.Tensor]]:
+    """Yield views of flat tensors, in order, with ``numel`` numbers in each list but the last."""
+    batch, room = [], numel
+    for tensor in tensors:
+        rest = tensor
+        while rest.numel():
+            batch.append(rest[:room])
+            rest, room = rest[room:], room - batch[-1].numel()
+            if not room:
+                yield batch
+                batch, room = [], numel
+    if batch:
+        yield batch
+
+
+def _joined(tensors: list[torch.Tensor]) -> torch.Tensor:
+    return tensors[0] if len(tensors) == 1 else torch.cat(tensors)
 
 
 def _words(tensor: torch.Tensor) -> torch.Tensor:
@@ -94,7 +135,23 @@ def _words(tensor: torch.Tensor) -> torch.Tensor:
     return content.view(torch.int32)
 
 
+# These three reach the device by a blocking copy, and are never freed. So every stream may read them.
+
+
 @cache
 def _column_keys(device: torch.device) -> torch.Tensor:
-    """The copy is blocking, so every stream may read them afterwards."""
     return torch.from_numpy(KEYS.astype("int64")).to(device)
+
+
+@cache
+def _row_keys(device: torch.device, first: int, count: int) -> torch.Tensor:
+    keys = torch.arange(first + 1, first + 1 + count, device="cpu")
+    for factor in ROW_KEY_FACTORS:
+        keys *= factor
+        keys ^= keys >> 32
+    return (keys | 1).to(device)
+
+
+@cache
+def _zero_row(device: torch.device) -> torch.Tensor:
+    return torch.zeros(ROW, dtype=torch.int32, device="cpu").to(device)

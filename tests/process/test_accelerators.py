@@ -112,9 +112,11 @@ CASES = {
         TWO_RANKS | {"diloco.backend": "nccl", "training.enable_cpu_offload": True, "faults.at": ["1.0@4/reduce:kill"]},
     ),
     "CUDA, gloo, averaged gradients, experts": (
-        {},
+        # The second replica's NCCL adds in another order, and every step is clipped.
+        {"other_order": ["2", "3"]},
         TWO_RANKS
         | {
+            "training.max_norm": 0.01,
             "model.name": "deepseek_v3",
             "parallelism.expert_parallel_degree": 2,
             "diloco.averaging": "gradients",
@@ -141,6 +143,7 @@ def test_a_replica_returns_from_a_kill(launch: Launch, simulated: Simulated, cas
 
     check_the_end(run, failures=1)
     assert [heal["replica"] for heal in named(run, "heal_finished")] == [1]
+    assert not [fence for fence in named(run, "replica_fenced") if fence["cause"] == "diverged"]
     if settings.get("diloco.engine") != "torchft":
         assert "takes the group that was prepared" in rank_log_path(run.run_dir, 1, 0).read_text()
 

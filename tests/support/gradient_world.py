@@ -16,7 +16,7 @@ from elastic_train.diloco.common.connections import Connections
 from elastic_train.diloco.engine import Sync
 from elastic_train.diloco.frozen import FrozenParameters
 from elastic_train.diloco.gradients.engine import GradientEngine
-from elastic_train.diloco.gradients.hooks import PassResult
+from elastic_train.diloco.gradients.hooks import Clipping, PassResult
 from elastic_train.diloco.gradients.model_state import ModelState
 from elastic_train.diloco.gradients.shares import BatchShape, MicroBatch
 from elastic_train.diloco.interval import Trained
@@ -84,8 +84,8 @@ class GradientReplica(Replica):
     def take_expert_counts(self) -> torch.Tensor:
         return torch.zeros(0, dtype=torch.int64)
 
-    def clip(self) -> torch.Tensor:
-        return nn.utils.clip_grad_norm_(self.model.parameters(), MAX_NORM)
+    def clipping(self) -> Clipping:
+        return Clipping(MAX_NORM)
 
     def optimize(self, outer_step: int, expert_counts: torch.Tensor | None) -> None:
         self.optimizer.step()

@@ -137,13 +137,18 @@ class Reducer:
         if feedback is not None:
             feedback.set_members(peer_group.rank, peer_group.world, peer_group.names)
         if self._codecs is None or peer_group.world == 1:
-            return (_PairBucket if peer_group.world == 2 else _AllReduceBucket)(
+            return (_GatheredBucket if peer_group.world == 2 else _AllReduceBucket)(
                 peer_group, _UNCOMPRESSED, span, weights, None, buffer_index
             )
         feedback = feedback if weights[peer_group.rank] else None
-        return (_PairBucket if peer_group.world == 2 else _ScatteredBucket)(
+        return (_GatheredBucket if peer_group.world == 2 else _ScatteredBucket)(
             peer_group, self._codecs, span, weights, feedback, buffer_index
         )
+
+    def gathered_bucket(self, span: slice, weights: Sequence[float], *, buffer_index: int = 0) -> Bucket:
+        """As ``bucket``, but uncompressed and summed in the members' order. Each member receives all buckets."""
+        kind = _GatheredBucket if self.peer_group.world > 1 else _AllReduceBucket
+        return kind(self.peer_group, _UNCOMPRESSED, span, weights, None, buffer_index)
 
 
 class _Codecs(NamedTuple):
@@ -240,7 +245,7 @@ class _AllReduceBucket(Bucket):
         encode(FLOAT32, differences, self._outgoing[0], factor=self._weights[self._peer_group.rank])
 
 
-class _PairBucket(Bucket):
+class _GatheredBucket(Bucket):
     def exchange(self) -> None:
         self._peer_group.all_gather(self._outgoing, out=self._incoming)
 
@@ -248,7 +253,7 @@ class _PairBucket(Bucket):
         return [WeightedSum(self._codecs.mean, self._incoming, self._weights, self._numel)]
 
     def _take_buffers(self) -> None:
-        self._incoming = self._message_buffer("incoming", 2, self._numel)
+        self._incoming = self._message_buffer("incoming", self._peer_group.world, self._numel)
         self._outgoing = self._incoming[self._peer_group.rank]
 
     def _encode(self, differences: Sequence[Difference]) -> None:

@@ -8,8 +8,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-import torch
-
 from elastic_train.diloco.common.connections import Connections
 from elastic_train.diloco.common.recent_syncs import RecentSyncs
 from elastic_train.diloco.common.sync_alerts import SyncAlerts
@@ -46,13 +44,13 @@ class CommitSums:
         self._intervals = len(losses)
         self._recent = RecentSyncs.resumed(1, self._intervals, losses)
         self._unlogged: Sync | None = None
-        self._grad_norm = torch.zeros(())
+        self._grad_norm = 0.0
         self._loss, self._interval_loss = _MeanLoss(), _MeanLoss()
 
     def losses(self) -> list[float]:
         return self._recent.losses()
 
-    def add(self, sync: Sync, step: AveragedStep, grad_norm: torch.Tensor, quorum: StandingQuorum) -> None:
+    def add(self, sync: Sync, step: AveragedStep, grad_norm: float, quorum: StandingQuorum) -> None:
         before = self._unlogged
         self._unlogged = (
             sync
@@ -79,7 +77,7 @@ class CommitSums:
             return None
         loss, self._loss = self._loss.value, _MeanLoss()
         sent = sum(self._connections.replica_group.gather_int(self._connections.peer_group.take_bytes()))
-        return replace(sync, is_logged=True, bytes=sent, loss=loss, grad_norm=float(self._grad_norm))
+        return replace(sync, is_logged=True, bytes=sent, loss=loss, grad_norm=self._grad_norm)
 
     def _watch_loss(self, outer_step: int, quorum: StandingQuorum) -> None:
         loss, self._interval_loss = self._interval_loss.value, _MeanLoss()

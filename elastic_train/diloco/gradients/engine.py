@@ -408,7 +408,7 @@ class GradientEngine(OuterSync):
             self._successor.open_membership()
         return sync
 
-    def _optimize(self, step: AveragedStep) -> torch.Tensor:
+    def _optimize(self, step: AveragedStep) -> float:
         """Step the optimizer with the mean. Return the gradient's norm."""
         grad_norm = self._runner.install(step)
         self._donor.withdraw()

@@ -19,6 +19,14 @@ class PassResult(NamedTuple):
     labels: int
 
 
+class Clipping(NamedTuple):
+    """What the engine needs to clip the gradients by their norm over the whole model."""
+
+    max_norm: float
+    stage_ranks: int = 1
+    """The ranks of the replica that have this rank's parameters, as shards or as copies."""
+
+
 class StepHooks(LoopHooks, Protocol):
     """All ranks of a replica make the same calls in the same order, but a server's thread reads the counters."""
 
@@ -34,8 +42,8 @@ class StepHooks(LoopHooks, Protocol):
     def take_expert_counts(self) -> torch.Tensor:
         """Return the tokens that each expert got on this rank since the last call, as int64 ``[n]`` on any device."""
 
-    def clip(self) -> torch.Tensor:
-        """Clip the gradients, and return their norm before that."""
+    def clipping(self) -> Clipping:
+        """Return how the gradients are clipped."""
 
     def optimize(self, outer_step: int, expert_counts: torch.Tensor | None) -> None:
         """Make the optimizer's step that leads to ``outer_step``, on the parameters that have a gradient.
@@ -44,7 +52,7 @@ class StepHooks(LoopHooks, Protocol):
             expert_counts: of this rank in all replicas. None: leave the experts' bias alone.
         """
 
-    def log_step(self, loss: float, max_loss: float, grad_norm: torch.Tensor) -> None:
+    def log_step(self, loss: float, max_loss: float, grad_norm: float) -> None:
         """Log the metrics of the step that was just made, if they are due."""
 
     def log_commit(self, sync: Sync) -> None:

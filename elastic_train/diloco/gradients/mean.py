@@ -6,6 +6,7 @@ leaves the rank's gradients as they are, and the next attempt sends them again.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -15,6 +16,7 @@ from typing import NamedTuple
 
 import torch
 from torch import nn
+from torch.distributed.tensor import DTensor
 
 from elastic_train import runtime
 from elastic_train.diloco.common.arithmetic import Difference
@@ -32,12 +34,21 @@ class _Range(NamedTuple):
     """Of the flattened gradient, which is filled up with zeros to whole blocks."""
 
 
+class _Copied(NamedTuple):
+    """A range of the flat sum, and how many of the replica's ranks have it."""
+
+    span: slice
+    copies: int
+
+
 @dataclass
 class _Stretch:
     """The range of the flat sum that one bucket carries, and how far the backward pass is with it."""
 
     span: slice
     ranges: list[_Range] = field(default_factory=list)
+    by_copies: list[_Copied] = field(default_factory=list)
+    """The span in as few ranges as possible."""
     unfinished: int = 0
     is_ready: runtime.Event = field(default_factory=lambda: runtime.Event())  # noqa: PLW0108
     queued: list[torch.cuda.Event] = field(default_factory=list)
@@ -47,8 +58,14 @@ class _Stretch:
 class GradientMean:
     """Call ``start``, then ``result``. In between comes either ``last_pass`` or ``release``."""
 
-    def __init__(self, parameters: Sequence[nn.Parameter], reducer: Reducer, bucket_bytes: int) -> None:
-        """``parameters`` are in the order of the forward pass."""
+    def __init__(
+        self, parameters: Sequence[nn.Parameter], reducer: Reducer, bucket_bytes: int, stage_ranks: int = 1
+    ) -> None:
+        """
+        Args:
+            parameters: in the order of the forward pass.
+            stage_ranks: the ranks of the replica that have them, as shards or as copies.
+        """
         # Norms and biases go last: the final norm may share FSDP's group with a tied embedding, which finishes last.
         trained = [parameter for parameter in reversed(parameters) if parameter.requires_grad]
         self._parameters = sorted(trained, key=lambda parameter: parameter.dim() < 2)
@@ -57,7 +74,11 @@ class GradientMean:
         self._device = working_device(reducer.peer_group.device, shards[0].device)
         self._stretches: list[_Stretch] = []
         self._stretches_of: list[list[_Stretch]] = []
-        offsets = self._lay_out([shard.numel() for shard in shards], max(bucket_bytes // 4 // BLOCK, 1) * BLOCK)
+        offsets = self._lay_out(
+            [shard.numel() for shard in shards],
+            [stage_ranks // _shard_count(parameter) for parameter in self._parameters],
+            max(bucket_bytes // 4 // BLOCK, 1) * BLOCK,
+        )
         self._sum = torch.zeros(offsets.pop(), dtype=torch.float32, device=shards[0].device)
         self._views = [
             self._sum[at : at + shard.numel()].view(shard.shape) for at, shard in zip(offsets, shards, strict=True)
@@ -118,7 +139,7 @@ class GradientMean:
         return self._running is None or bool(runtime.wait([self._running], timeout_s).done)
 
     def result(self) -> float:
-        """Return the square of the sum's norm.
+        """Return this rank's share of the square of the sum's norm. The shares of a replica's ranks add up.
 
         Raises:
             ExchangeError: a peer failed.
@@ -146,7 +167,7 @@ class GradientMean:
         self._thread.shutdown(wait=False)
         self._sum, self._views, self._as_gradients = torch.empty(0), [], []
 
-    def _lay_out(self, sizes: Sequence[int], bucket_numel: int) -> list[int]:
+    def _lay_out(self, sizes: Sequence[int], copies: Sequence[int], bucket_numel: int) -> list[int]:
         """Fill in the stretches. Return each gradient's offset, and the end. Kernels need whole blocks."""
         offsets = [0]
         for size in sizes:
@@ -157,8 +178,11 @@ class GradientMean:
             stretches = self._stretches[start // bucket_numel : -(-stop // bucket_numel)] if stop > start else []
             self._stretches_of.append(stretches)
             for stretch in stretches:
-                span = slice(max(stretch.span.start, start) - start, min(stretch.span.stop, stop) - start)
-                stretch.ranges.append(_Range(index, span))
+                first, last = max(stretch.span.start, start), min(stretch.span.stop, stop)
+                stretch.ranges.append(_Range(index, slice(first - start, last - start)))
+                if stretch.by_copies and stretch.by_copies[-1].copies == copies[index]:
+                    first = stretch.by_copies.pop().span.start
+                stretch.by_copies.append(_Copied(slice(first, last), copies[index]))
         return offsets
 
     def _on_addition(self, index: int, _: torch.Tensor) -> None:
@@ -180,7 +204,10 @@ class GradientMean:
         return [] if self._sum.is_cpu else [torch.cuda.current_stream(self._sum.device).record_event()]
 
     def _reduce(self, buckets: Sequence[Bucket], is_sender: bool, on_first_exchange: Callable[[], None]) -> float:
-        squares: list[torch.Tensor] = []
+        ranges = [copied for stretch in self._stretches for copied in stretch.by_copies]
+        # The device copies each number here by itself, so reading them needs no further wait.
+        squares = torch.empty(len(ranges), dtype=torch.float32, pin_memory=self._device.type != "cpu")
+        unwritten = iter(squares)
 
         def fill(number: int) -> None:
             stretch = self._stretches[number]
@@ -200,17 +227,21 @@ class GradientMean:
             pieces = buckets[number].mean()
             for piece, out in zip(pieces, values.split_with_sizes([piece.numel for piece in pieces]), strict=True):
                 piece.write(out)
-            squares.append(torch.dot(values, values))
+            sizes = [copied.span.stop - copied.span.start for copied in self._stretches[number].by_copies]
+            for part in values.split_with_sizes(sizes):
+                next(unwritten).copy_(torch.dot(part, part), non_blocking=True)
             if values is not target:
                 target.copy_(values)
 
+        peer_group = self._reducer.peer_group
         try:
-            run_stages(self._device, range(len(buckets)), fill, exchange, store)
+            on_host = peer_group.device.type == "cpu"
+            run_stages(self._device, range(len(buckets)), fill, exchange, store, exchanges_on_host=on_host)
         except Exception:
             # Closing the connections releases the peers that wait for this rank.
-            self._reducer.peer_group.abort()
+            peer_group.abort()
             raise
-        return sum(map(float, squares))
+        return sum(square / copied.copies for square, copied in zip(squares.tolist(), ranges, strict=True))
 
     @torch.no_grad()
     def _values(self, part: _Range) -> torch.Tensor:
@@ -220,6 +251,14 @@ class GradientMean:
             return torch.zeros(numel, dtype=torch.float32, device=self._device)
         values = local(gradient).reshape(-1)[part.span].to(self._device, torch.float32)
         return values if values.numel() == numel else nn.functional.pad(values, (0, numel - values.numel()))
+
+
+def _shard_count(parameter: torch.Tensor) -> int:
+    """Return into how many different parts a parameter is split."""
+    if not isinstance(parameter, DTensor):
+        return 1
+    splits = zip(parameter.device_mesh.shape, parameter.placements, strict=True)
+    return math.prod(ranks for ranks, placement in splits if not placement.is_replicate())
 
 
 @torch.no_grad()

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
+from elastic_train.device import read_scalars
 from elastic_train.diloco.frozen import FrozenParameters
 from elastic_train.diloco.model_tensors import CARRIED, persistent_buffers
 from elastic_train.tensors.hashes import combine, hash_tensors
@@ -103,12 +104,11 @@ class ModelState:
     def norm(self) -> float:
         """Return the Euclidean norm of the weights and moments. It differs in its last bits between devices."""
         tensors = (tensor for tensor in self._compared().values() if tensor.is_floating_point())
-        # All are queued before an accelerator is waited for.
         norms = [
             torch.linalg.vector_norm(tensor, dtype=torch.promote_types(tensor.dtype, torch.float32))
             for tensor in tensors
         ]
-        norm = math.hypot(*map(float, norms))
+        norm = math.hypot(*read_scalars(norms))
         return norm if math.isfinite(norm) else math.inf
 
     def has_finite_gradients(self) -> bool:
@@ -169,7 +169,6 @@ def _parameters_of(optimizer: torch.optim.Optimizer) -> list[nn.Parameter]:
 
 
 def _largest(tensors: Iterable[torch.Tensor]) -> float:
-    # All are queued before an accelerator is waited for.
     bounds = [bound for tensor in tensors if tensor.numel() for bound in torch.aminmax(tensor)]
-    magnitudes = [abs(float(bound)) for bound in bounds]
+    magnitudes = [abs(float(bound)) for bound in read_scalars(bounds)]
     return max(magnitudes, default=0.0) if all(map(math.isfinite, magnitudes)) else math.inf

@@ -13,6 +13,7 @@ from dataclasses import dataclass, fields, replace
 
 import torch
 
+from elastic_train.device import read_scalars
 from elastic_train.diloco.common.attempt import AttemptResult
 from elastic_train.diloco.common.connections import Connections
 from elastic_train.diloco.common.recent_syncs import WINDOW
@@ -30,6 +31,9 @@ from elastic_train.lighthouse.members import CommitId, CommitOutcome
 from elastic_train.tensors.hashes import combine
 
 logger = logging.getLogger(__name__)
+
+_CLIP_EPSILON = 1e-6
+"""As in torch's ``clip_grad_norm_``."""
 
 
 class Objection(RuntimeError):
@@ -75,7 +79,7 @@ class AveragedStep:
     max_loss: float
     """Of the participant with the highest."""
     norm: float
-    """Of the summed gradients, with each rank's copy of a replicated tensor counted."""
+    """Of the summed gradients."""
     progress: torch.Tensor
     expert_counts: torch.Tensor
     ends_quorum: bool
@@ -114,9 +118,10 @@ class StepRunner:
         self._state = state
         self._hooks = hooks
         self._shape = shape
+        self._clipping = hooks.clipping()
         config = connections.config
         reducer = Reducer(connections.peer_group, make_codec(config.gradient_compression))
-        self.mean = GradientMean(state.parameters, reducer, config.bucket_mb << 20)
+        self.mean = GradientMean(state.parameters, reducer, config.bucket_mb << 20, self._clipping.stage_ranks)
         self._passes: dict[MicroBatch, PassResult] = {}
         self._expert_counts = hooks.take_expert_counts().zero_()
         self._recent_norms: deque[float] = deque(maxlen=WINDOW)
@@ -166,7 +171,7 @@ class StepRunner:
             is_complete=attempt.error is None,
             squares=squares,
             labels=sum(result.labels for result in self._passes.values()),
-            loss=sum(map(float, losses)),
+            loss=sum(read_scalars(losses)),
             state_hash=state_hash,
             wants_quorum=wants_quorum,
             is_draining=self._hooks.is_draining(),
@@ -188,11 +193,18 @@ class StepRunner:
         has_committed = commit_result.outcome is CommitOutcome.COMMITTED
         return StepOutcome(step=step if has_committed else None, error=attempt.error, reason=commit_result.reason)
 
-    def install(self, step: AveragedStep) -> torch.Tensor:
-        """Make the clipped mean of a committed step the gradients. Return its norm before clipping."""
+    def install(self, step: AveragedStep) -> float:
+        """Make the clipped mean of a committed step the gradients. Return its norm before clipping.
+
+        torch's ``clip_grad_norm_`` would add the ranks' norms by an all-reduce, in an order that depends on the host's
+        topology. Replicas on unlike hosts would then scale the same gradients by factors that differ in the last bit,
+        and diverge. ``step.norm`` was added in rank order.
+        """
         self._recent_norms.append(step.norm)
-        self.mean.install(self._per_label(step.labels))
-        return self._hooks.clip()
+        per_label = self._per_label(step.labels)
+        norm = step.norm * per_label
+        self.mean.install(per_label * min(1.0, self._clipping.max_norm / (norm + _CLIP_EPSILON)))
+        return norm
 
     def abandon(self) -> None:
         """End a running sum, and drop the gradients. The caller has aborted the group."""

@@ -12,6 +12,7 @@ from functools import partial
 
 import torch
 
+from elastic_train.device import read_scalars
 from elastic_train.diloco.common.arithmetic import Difference
 from elastic_train.diloco.common.pipeline import BUFFERS, run_stages, working_device
 from elastic_train.diloco.common.reduce import Bucket, ErrorFeedback, Reducer
@@ -50,29 +51,34 @@ class Averager:
         Raises:
             ExchangeError: a peer failed.
         """
-        device, size = working_device(self._reducer.peer_group.device, *fragment.devices), self._bucket_numel
+        peer_group = self._reducer.peer_group
+        device = working_device(peer_group.device, *fragment.devices)
         writer = CandidateWriter(fragment, device, self._scratch, stored)
+        run = partial(run_stages, device, exchanges_on_host=peer_group.device.type == "cpu")
 
         def exchange(bucket: Bucket) -> None:
             bucket.exchange()
             if bucket.span.start == 0:
                 on_first_exchange()
 
-        # Every rank holds the model's buffers whole. Reduced apart and uncompressed, they get the same bits on all.
-        for reducer, optimizer, start, stop in (
-            (self._reducer, outer, 0, fragment.buffers_start),
-            (Reducer(self._reducer.peer_group, None), outer and PLAIN_MEAN, fragment.buffers_start, fragment.numel),
-        ):
+        def average(
+            make_bucket: Callable[..., Bucket], optimizer: OuterOptimizer | None, start: int, stop: int, size: int
+        ) -> None:
             buckets = [
-                reducer.bucket(
-                    slice(at, min(at + size, stop)), weights, feedback=feedback, buffer_index=number % BUFFERS
-                )
+                make_bucket(slice(at, min(at + size, stop)), weights, buffer_index=number % BUFFERS)
                 for number, at in enumerate(range(start, stop, size))
             ]
-            if optimizer is None:
-                run_stages(device, buckets, Bucket.fill, exchange, lambda bucket: None)
-            elif buckets:
-                run_stages(device, buckets, writer.fill, exchange, partial(writer.step, optimizer))
+            if buckets and optimizer is None:
+                run(buckets, Bucket.fill, exchange, lambda bucket: None)
+            elif buckets and optimizer is not None:
+                run(buckets, writer.fill, exchange, partial(writer.step, optimizer))
+
+        size, border = self._bucket_numel, fragment.buffers_start
+        average(partial(self._reducer.bucket, feedback=feedback), outer, 0, border, size)
+        # Every rank holds the model's buffers whole, and must get the same bits for them. But each rank has its own
+        # group, in which the library may add in another order.
+        gathered_size = max(size // peer_group.world, 1)
+        average(self._reducer.gathered_bucket, outer and PLAIN_MEAN, border, fragment.numel, gathered_size)
         if fragment.numel == 0:
             on_first_exchange()
         return writer
@@ -104,12 +110,12 @@ class CandidateWriter:
     @property
     def hash(self) -> int:
         """``OuterState.hash`` of the candidate, valid after the last bucket."""
-        anchor_sum = sum(int(piece.anchor_sum) for piece in self._pieces)
-        return state_hash(anchor_sum, sum(int(piece.momentum_sum) for piece in self._pieces))
+        sums = read_scalars(total for piece in self._pieces for total in (piece.anchor_sum, piece.momentum_sum))
+        return state_hash(sum(sums[0::2]), sum(sums[1::2]))
 
     @property
     def is_finite(self) -> bool:
-        return all(piece.is_finite for piece in self._pieces)
+        return not any(read_scalars(piece.is_spoiled for piece in self._pieces))
 
     def fill(self, bucket: Bucket) -> None:
         span, device = bucket.span, self._device

@@ -11,13 +11,14 @@ import math
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import accumulate
+from itertools import accumulate, groupby
 from typing import NamedTuple, TypeVar
 
 import torch
 from torch import nn
 
 from elastic_train import host_kernels
+from elastic_train.device import read_scalars
 from elastic_train.diloco.common.arithmetic import Difference
 from elastic_train.diloco.common.reports import UpdateSize
 from elastic_train.diloco.model_tensors import layout_of, persistent_buffers, synced_tensors, trained_tensors
@@ -30,7 +31,7 @@ T = TypeVar("T")
 
 _HOST_PIECE = 1 << 17
 """Numbers that stay in a core's cache while they are measured."""
-_DEVICE_PIECE = 1 << 22
+_DEVICE_PIECE = 1 << 25
 _ROUNDINGS = 16
 """Stochastic rounding moves one of billions of weights by up to this many last places, however small the steps are."""
 
@@ -200,8 +201,10 @@ class FlatFragment:
         def flat() -> torch.Tensor:
             if self._allocate is not None:
                 return self._allocate((self.numel,), torch.float32)
-            pin = self.pin_memory and on_host
-            return torch.zeros(self.numel, dtype=torch.float32, device=self._device, pin_memory=pin)
+            if self.pin_memory and on_host:
+                return torch.empty(self.numel, dtype=torch.float32, pin_memory=True)
+            # Touch the pages now, so that no peer waits for page faults in the first sync.
+            return torch.zeros(self.numel, dtype=torch.float32, device=self._device)
 
         return OuterState(anchor=flat(), momentum=flat())
 
@@ -219,7 +222,13 @@ class FlatFragment:
             anchor: a copy of that range of the anchor, if the caller has one on the device of ``out``.
         """
         anchor = self.committed.anchor[start : start + out.numel()] if anchor is None else anchor
-        for view, at, piece in self._pieces(start, start + out.numel()):
+        pieces = self._pieces(start, start + out.numel())
+        kinds = {(tensor.device, tensor.dtype) for tensor in (out, anchor, *(overlap.view for overlap in pieces))}
+        if pieces and not out.is_cpu and len(kinds) == 1:
+            # Two launches, however many parameters the range has.
+            torch.sub(anchor, torch.cat([view[piece] for view, _, piece in pieces], out=out), out=out)
+            return
+        for view, at, piece in pieces:
             part, parameters = out[at : at + piece.stop - piece.start], view[piece]
             origin = anchor[at : at + part.numel()]
             if parameters.device == part.device != origin.device:
@@ -268,26 +277,27 @@ class FlatFragment:
         """
         size = _HOST_PIECE if self.parameter_device.type == "cpu" else _DEVICE_PIECE
         scratch = torch.empty(min(size, self.numel), dtype=torch.float32, device=self.parameter_device)
-        pieces = [
-            (piece, start + number * size)
-            for view, start in zip(self._views, self._starts, strict=True)
-            if view.numel() and not self._suits_kernels(view)
-            for number, piece in enumerate(torch.split(view.view(-1), size))
-        ]
+        spans, start = [], 0
+        for suits_kernels, views in groupby(self._views, self._suits_kernels):
+            stop = start + sum(view.numel() for view in views)
+            spans += [] if suits_kernels else [slice(at, min(at + size, stop)) for at in range(start, stop, size)]
+            start = stop
 
-        def magnitudes(piece: torch.Tensor, start: int) -> torch.Tensor:
-            values = scratch[: piece.numel()]
-            self.write_pseudo_gradient(values, start)
+        def magnitudes(span: slice) -> torch.Tensor:
+            values = scratch[: span.stop - span.start]
+            anchor = self.committed.anchor[span].to(values.device, non_blocking=not values.is_cpu)
+            self.write_pseudo_gradient(values, span.start, anchor=anchor)
             values.abs_()
-            if piece.dtype != torch.float32:
-                values.sub_(piece.abs(), alpha=_ROUNDINGS * torch.finfo(piece.dtype).eps).clamp_(min=0)
+            for view, at, piece in self._pieces(span.start, span.stop):
+                if view.dtype != torch.float32:
+                    part = values[at : at + piece.stop - piece.start]
+                    part.sub_(view[piece].abs(), alpha=_ROUNDINGS * torch.finfo(view.dtype).eps).clamp_(min=0)
             return values
 
-        def measure(piece: torch.Tensor, start: int) -> torch.Tensor:
-            values = magnitudes(piece, start)
-            return torch.stack([torch.dot(values, values), values.amax()])
-
-        measured = torch.stack([measure(*piece) for piece in pieces]).tolist() if pieces else []
+        figures = read_scalars(
+            figure for values in map(magnitudes, spans) for figure in (torch.dot(values, values), values.amax())
+        )
+        measured = list(zip(figures[0::2], figures[1::2], strict=True))
         on_host = [
             size
             for view, at, _ in self._pieces(0, self.numel)
@@ -298,8 +308,8 @@ class FlatFragment:
             return UpdateSize(math.inf, math.inf)
         # The square of a finite float32 may overflow.
         norms = [
-            math.sqrt(squares) if math.isfinite(squares) else float(magnitudes(*piece).double().norm())
-            for piece, (squares, _) in zip(pieces, measured, strict=True)
+            math.sqrt(squares) if math.isfinite(squares) else float(magnitudes(span).double().norm())
+            for span, (squares, _) in zip(spans, measured, strict=True)
         ]
         norms += [math.sqrt(squares) for squares, _ in on_host]
         return UpdateSize(math.hypot(*norms), max((largest for _, largest in measured + on_host), default=0.0))
@@ -310,11 +320,14 @@ class FlatFragment:
         for view, at, piece in self._pieces(0, self.numel):
             anchor = self.committed.anchor[at : at + piece.stop - piece.start]
             if keep:
-                view[piece].lerp_(anchor.to(view.device, view.dtype), 1 - keep)
+                view[piece].lerp_(anchor.to(view.device, view.dtype, non_blocking=not view.is_cpu), 1 - keep)
             elif self._suits_kernels(view):
                 _with_kernel(host_kernels.copy, anchor, view)
             else:
-                view[piece].copy_(anchor)
+                view[piece].copy_(anchor, non_blocking=not view.is_cpu)
+        for device in {view.device for view in self._views if not view.is_cpu}:
+            # After the next swap, a transfer may write to the memory that these copies read.
+            torch.cuda.current_stream(device).synchronize()
 
     def stage(self, anchor: torch.Tensor, momentum: torch.Tensor) -> None:
         """Make a peer's outer state the candidate. Skip the copy if it was received in place.

@@ -27,7 +27,8 @@ class CandidatePiece(NamedTuple):
 
     anchor_sum: torch.Tensor | int
     momentum_sum: torch.Tensor | int
-    is_finite: torch.Tensor | bool
+    is_spoiled: torch.Tensor | bool
+    """Whether it has a number that is not finite."""
 
 
 @torch.no_grad()
@@ -52,7 +53,10 @@ def outer_step(
         old = as_array(before.anchor, target), as_array(before.momentum, target)
         new = as_array(after.anchor, target), as_array(after.momentum, target)
         terms = piece.kernel_arguments()
-        return CandidatePiece(*host_kernels.outer_step(*terms, span.start, settings, *old, *new, start + target.start))
+        anchor_sum, momentum_sum, is_finite = host_kernels.outer_step(
+            *terms, span.start, settings, *old, *new, start + target.start
+        )
+        return CandidatePiece(anchor_sum, momentum_sum, not is_finite)
 
     candidate_pieces, at = [], 0
     for piece in mean:
@@ -72,8 +76,9 @@ def _step_by_torch(
     outer.step(values, before.anchor, before.momentum, anchor_out=anchor, momentum_out=momentum)
     after.anchor.copy_(anchor, non_blocking=True)
     after.momentum.copy_(momentum, non_blocking=True)
-    # A momentum that is not finite shows in the anchor.
-    return CandidatePiece(hash_sum(anchor, start), hash_sum(momentum, start), anchor.isfinite().all())
+    # A momentum that is not finite shows in the anchor. Only a finite number times 0 is 0: two kernels tell that,
+    # where ``isfinite`` and ``all`` would launch five.
+    return CandidatePiece(hash_sum(anchor, start), hash_sum(momentum, start), anchor.mul(0).any())
 
 
 def probe(device: torch.device) -> int:

@@ -10,10 +10,10 @@ from collections.abc import Iterable, Sequence
 from itertools import islice
 
 import torch
-from torchtitan.distributed.utils import clip_grad_norm_
 from torchtitan.trainer import Trainer
 
 from elastic_train.data.loader import Batch
+from elastic_train.diloco.gradients.hooks import Clipping
 
 
 class StepParts:
@@ -28,6 +28,7 @@ class StepParts:
         dims = trainer.parallel_dims
         self.divisible_rows: int = 1 if dims.pp_enabled else trainer.config.training.local_batch_size
         """The sequences of a pass that may be trained in several. A pipeline's stages are built for all of them."""
+        self.clipping = Clipping(trainer.config.training.max_norm, dims.world_size // dims.pp)
         has_loss = not dims.pp_enabled or trainer.pp_has_last_stage
         # Tensor parallel ranks each have the loss of the same tokens.
         self._loss_share = data_ranks * dims.pp / dims.world_size if has_loss else 0.0
@@ -44,8 +45,8 @@ class StepParts:
     def run_pass(self, batches: Sequence[Batch], divisor: torch.Tensor) -> torch.Tensor | None:
         """Add the gradients of the summed loss over ``divisor``. Return this rank's share of that, if it has one."""
         trainer = self._trainer
-        inputs = [{name: tensor.to(trainer.device) for name, tensor in tensors.items()} for tensors, _ in batches]
-        labels = [tensor.to(trainer.device) for _, tensor in batches]
+        inputs = [{name: self._to_device(tensor) for name, tensor in tensors.items()} for tensors, _ in batches]
+        labels = [self._to_device(tensor) for _, tensor in batches]
         trainer.metrics_processor.ntokens_since_last_log += sum(tensor.numel() for tensor in labels)
         is_pipelined = trainer.parallel_dims.pp_enabled
         loss = trainer.forward_backward_step(
@@ -55,23 +56,16 @@ class StepParts:
         )
         return loss.detach() * self._loss_share if self._loss_share else None
 
-    def clip(self) -> torch.Tensor:
-        """Clip the gradients, and return their norm before that."""
-        trainer, dims = self._trainer, self._trainer.parallel_dims
-        norm: torch.Tensor = clip_grad_norm_(
-            [parameter for part in trainer.model_parts for parameter in part.parameters()],
-            trainer.config.training.max_norm,
-            foreach=True,
-            pp_mesh=dims.get_optional_mesh("pp"),
-            ep_enabled=dims.ep_enabled,
-        )
-        return norm
-
-    def log(self, loss: float, max_loss: float, grad_norm: torch.Tensor, rates: dict[str, float]) -> None:
+    def log(self, loss: float, max_loss: float, grad_norm: float, rates: dict[str, float]) -> None:
         """Log the trainer's step if that is due. ``rates`` are its learning rates by the names of their metrics."""
         trainer, metrics = self._trainer, self._trainer.metrics_processor
         metrics.data_loading_times.append(self._read_s)
         self._read_s = 0.0
         if metrics.should_log(trainer.step):
             extra = {"n_tokens_seen": trainer.ntokens_seen * self._data_ranks, **rates}
-            metrics.log(trainer.step, loss, max_loss, float(grad_norm), extra_metrics=extra)
+            metrics.log(trainer.step, loss, max_loss, grad_norm, extra_metrics=extra)
+
+    def _to_device(self, tensor: torch.Tensor) -> torch.Tensor:
+        """A blocking copy would wait for the pass before, and the device would then idle while the next is launched."""
+        device = self._trainer.device
+        return tensor if device.type == "cpu" else tensor.pin_memory().to(device, non_blocking=True)

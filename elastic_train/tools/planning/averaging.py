@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 
 from elastic_train.config import RunConfig
+from elastic_train.config.accelerator_limits import uses_nccl_on_cuda
 from elastic_train.config.derived import tokens_of_step
 from elastic_train.config.model.parameter_count import whole
 from elastic_train.config.model.schema import shape_of
@@ -105,6 +106,9 @@ def all_reduce_cost(config: RunConfig) -> ExchangeCost:
 def _cost(config: RunConfig, cores: int, *, every: int, beside: float) -> ExchangeCost:
     numel = share_of(config).trained // config.diloco.fragments
     work_s = accelerated_sync_seconds(numel, config.diloco, replicas=config.orchestrator.replicas, cores=cores)
+    if uses_nccl_on_cuda(config):
+        # To overlap, NCCL needs a process of its own, and the kernels of two processes take turns on the GPU.
+        beside = 0.0
     return ExchangeCost(host_bytes=traffic_of(config).sync_host, work_s=work_s, every=every, beside=beside)
 
 

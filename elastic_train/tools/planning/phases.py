@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from elastic_train.config import RunConfig
+from elastic_train.config.accelerator_limits import uses_nccl_on_cuda
 
 
 def as_diloco(config: RunConfig) -> RunConfig:
@@ -24,6 +25,9 @@ def as_gradients(config: RunConfig) -> RunConfig:
         compression="none" if config.diloco.gradient_compression == "none" else "bf16",
         fragments=1,
         overlap_steps=0,
+        # A config for DiLoCo has not got the default that suits its library.
+        overlap_backward=config.diloco.overlap_backward
+        and (config.diloco.averaging == "gradients" or not uses_nccl_on_cuda(config)),
         # No anchor travels between host and accelerator.
         anchor_device="device",
     )

@@ -11,6 +11,7 @@ A model may also have frozen weights, which an incarnation finds intact or not, 
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -29,6 +30,7 @@ from elastic_train.data.position import ShardPosition
 from elastic_train.data.shards.opening import Samples, ShardSamples
 from elastic_train.diloco.common.recent_syncs import RecentSyncs
 from elastic_train.diloco.engine import OuterSync
+from elastic_train.diloco.gradients.hooks import Clipping
 from elastic_train.diloco.updates.outer_state import FlatFragment
 from elastic_train.replica.checkpoint.content import OuterContent
 from elastic_train.replica.checkpoint.host_copies import HostCopies
@@ -246,6 +248,8 @@ class Trainer:
 
     # -- as StepParts
 
+    clipping = Clipping(math.inf)
+
     def read(self, batches: Iterable[Batch]) -> list[list[Batch]]:
         return [list(islice(batches, 1))]
 
@@ -257,9 +261,6 @@ class Trainer:
             parameter.grad.numpy()[weights] -= 1 / int(divisor)
             # A weight that is not finite spoils the gradient.
             parameter.grad.numpy()[0] += 0 * parameter.data.numpy()[0]
-
-    def clip(self) -> torch.Tensor:
-        return torch.ones(())
 
     def log(self, *_: object) -> None:
         """Do nothing: it has no metrics."""
@@ -286,7 +287,7 @@ def copy_full_state(
         "rows": rows_of(engine),
         "frozen": copy(frozen_of(state.model_parts)),
         "outer_momentum": {name: tensor.numpy().copy() for name, tensor in engine.momentum().items()},
-        "moments": {name: copies.of(tensor).numpy() for name, tensor in moments(state.optimizers).items()},
+        "moments": {name: copies.of(tensor) for name, tensor in moments(state.optimizers).items()},
         "counters": state.export_counters(),
     }
 

@@ -8,6 +8,7 @@ It makes the mistakes of such code visible:
 * Each thread has a current device. A context on a second device is reported as a *stray context*.
 * Page-locked ranges may not overlap, and a copy may not leave one. ``runtime.copied_bytes`` counts copies by kind.
 * It multiplies by the reciprocal of a divisor on the host, as CUDA does, which gives other bits than the CPU.
+* With ``other_order``, the sums within some replicas differ in their last bit, as on hosts with another topology.
 * It limits and counts each process's memory, so ``torch.OutOfMemoryError`` and ``torch.cuda.memory_stats`` work.
 
 Kernels are the CPU's, and gloo carries NCCL's data. ``torch.compile`` does nothing; with ``--trace`` Dynamo and

@@ -87,7 +87,17 @@ class ProcessGroupNCCL(dist.ProcessGroup):
         else:
             plain.reduceOp = op
         works = [self._gloo.allreduce([tensor], plain) for tensor in sums]
+        if op == dist.ReduceOp.SUM and self._has_other_order():
+            for work, total in zip(works, sums, strict=True):
+                work.wait()
+                if total.is_floating_point():
+                    # Whole numbers have the same sum in any order.
+                    total.copy_(total.where(total == total.round(), total.nextafter(total * 2)))
         return Work(works, list(zip(outputs, map(share, sums), strict=True)))
+
+    def _has_other_order(self) -> bool:
+        settings = Settings.of_process()
+        return type(self) is ProcessGroupNCCL and not set(settings.other_order).isdisjoint(settings.present())
 
     def allreduce(self, tensors: list[Tensor], options: Any) -> Work:
         return self._reduce(tensors, tensors, options, lambda total: total)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 SETTINGS_VARIABLE = "SIMULATED_DEVICE"
@@ -25,6 +25,8 @@ class Settings:
     """Bytes that each process may allocate on its device."""
     trace: bool = False
     """Whether ``torch.compile`` traces. It costs each rank seconds; otherwise the code runs as it is."""
+    other_order: Sequence[str] = ()
+    """Ids of devices on which FSDP's backend rounds its sums otherwise, as NCCL does on a host of another topology."""
     cpus: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     """Ids of devices that are missing. A process that is given only such gets plain torch, and these variables."""
 

@@ -128,3 +128,36 @@ def test_a_backend_that_cannot_compile_the_attention_gives_way_with_a_note(backe
     assert machine_problem(example.config, accelerated=True) == ""
     assert gpu_compiler(example.config) == used
     assert any('so there "inductor" is used' in note for note in example.notes) == (used != backend)
+
+
+NCCL = {"diloco.backend": "nccl"}
+GRADIENTS = {"diloco.averaging": "gradients"}
+
+
+@pytest.mark.parametrize(
+    ("flags", "version", "overlaps", "bucket_mb"),
+    [
+        (NCCL, "2.14.1", False, 128),
+        (NCCL | GRADIENTS, "2.14.1+cu130", False, 128),
+        (NCCL | GRADIENTS | {"diloco.bucket_mb": "32"}, "2.14.1", False, 32),
+        (NCCL | GRADIENTS | {"diloco.overlap_backward": "true"}, "2.14.1", True, 32),
+        (NCCL | {"diloco.overlap_steps": "1"}, "2.14.1", True, 32),
+        (NCCL | {"diloco.engine": "torchft"}, "2.14.1", False, 32),
+        (NCCL | GRADIENTS, "2.14.1+rocm7.0", True, 32),
+        (GRADIENTS, "2.14.1", True, 32),
+    ],
+)
+def test_nccl_on_cuda_works_in_the_rank_with_large_buckets_unless_told_otherwise(
+    monkeypatch, flags, version, overlaps, bucket_mb
+) -> None:
+    install_torch(monkeypatch, version)
+
+    diloco = loaded(flags).diloco
+
+    assert (diloco.overlaps, diloco.bucket_mb) == (overlaps, bucket_mb)
+
+
+def test_pods_that_ask_for_amds_gpus_keep_the_overlap_whatever_torch_wrote_them(monkeypatch) -> None:
+    install_torch(monkeypatch, "2.14.1")
+
+    assert load_config(CONFIGS / "llama3_8b_k8s_mi355x.toml", NCCL | GRADIENTS, {}).config.diloco.overlaps

@@ -517,6 +517,33 @@ def test_the_library_runs_in_the_rank_only_where_that_is_safe(monkeypatch, kind,
     assert accelerator_library(kind, CPU, overlaps=overlaps).func is expected
 
 
+def test_the_library_is_not_aborted_while_it_launches_an_operation():
+    calls, is_launching, has_connected = [], threading.Event(), threading.Event()
+
+    def allreduce(*_):
+        is_launching.set()
+        has_connected.wait()
+        calls.append("launched")
+        return nccl_like.Work()
+
+    backend = SimpleNamespace(
+        allreduce=allreduce, abort=lambda: calls.append("aborted"), get_error=lambda: nccl.ErrorType.SUCCESS
+    )
+    with members(1, lambda: nccl.NcclCommunicator(lambda setup: backend)) as joined:
+        joined.set_up()
+        (group,) = joined.groups
+        pending = group.start(Operation(Collective.ALL_REDUCE, torch.ones(4)))
+        is_launching.wait()
+
+        group.abort()
+        with pytest.raises(ExchangeError):
+            pending.wait()
+        has_connected.set()
+
+        wait_until(lambda: len(calls) == 2)
+    assert calls == ["launched", "aborted"]
+
+
 @pytest.mark.parametrize(("kind", "reason"), [("cpu", "needs an accelerator"), ("cuda", "install torch 2.14 or newer")])
 def test_nccl_is_refused_where_it_cannot_be_safe(monkeypatch, kind, reason):
     monkeypatch.setattr(nccl, "can_reconfigure", lambda: False)

@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 
 from elastic_train.host_kernels import KEYS, ROW, ROW_KEY_FACTORS
 from elastic_train.tensors import hashes
-from elastic_train.tensors.hashes import combine_hashes, hash_sum, hash_tensors, sum_on_device
+from elastic_train.tensors.hashes import combine_hashes, hash_sum, hash_tensors, sum_on_device, sums_on_device
 
 
 def signed(number):
@@ -35,10 +35,18 @@ def test_the_kernel_and_torch_compute_the_definition(numel, start, seed):
 
 
 def test_pieces_and_threads_add_up_to_the_whole(monkeypatch):
-    monkeypatch.setattr(hashes, "_AT_ONCE", 300_001)
+    monkeypatch.setattr(hashes, "_AT_ONCE", 147 * ROW)
     words = words_of(1_000_003)
     pieces = sum(int(hash_sum(words[at : at + 70_001], at)) for at in range(0, len(words), 70_001))
     assert signed(pieces) == int(hash_sum(words)) == int(sum_on_device(words, 0))
+
+
+@given(st.lists(st.integers(0, 5 * ROW), min_size=1, max_size=6), st.integers(1, 4))
+def test_tensors_that_are_hashed_together_keep_their_own_sums(sizes, rows_at_once):
+    tensors = [words_of(size, seed) for seed, size in enumerate(sizes)]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(hashes, "_AT_ONCE", rows_at_once * ROW)
+        assert list(map(int, sums_on_device(tensors))) == [int(hash_sum(words)) for words in tensors]
 
 
 def test_flipped_bits_and_swapped_numbers_change_the_hash():

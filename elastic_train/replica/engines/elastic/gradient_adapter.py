@@ -13,7 +13,7 @@ from torchtitan.models.common.moe import MoE
 from elastic_train.config.derived import tokens_of_step
 from elastic_train.data.loader import Batch, ElasticDataLoader
 from elastic_train.diloco.engine import Sync
-from elastic_train.diloco.gradients.hooks import PassResult
+from elastic_train.diloco.gradients.hooks import Clipping, PassResult
 from elastic_train.diloco.gradients.shares import BatchShape, MicroBatch
 from elastic_train.machine_limits import usable_memory
 from elastic_train.replica.engines.builder import LoopCallbacks
@@ -105,8 +105,8 @@ class GradientAdapter(LoopAdapter):
             tensor.zero_()
         return taken
 
-    def clip(self) -> torch.Tensor:
-        return self._parts.clip()
+    def clipping(self) -> Clipping:
+        return self._parts.clipping
 
     def optimize(self, outer_step: int, expert_counts: torch.Tensor | None) -> None:
         state, counts = self._state, self._expert_counts()
@@ -120,7 +120,7 @@ class GradientAdapter(LoopAdapter):
         state.lr_schedulers.step()
         self._forget_step(keeps_stand_ins=outer_step < self._context.schedule.diloco_from)
 
-    def log_step(self, loss: float, max_loss: float, grad_norm: torch.Tensor) -> None:
+    def log_step(self, loss: float, max_loss: float, grad_norm: float) -> None:
         self._parts.log(loss, max_loss, grad_norm, self._rates)
 
     def log_commit(self, sync: Sync) -> None:

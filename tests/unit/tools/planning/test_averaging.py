@@ -15,7 +15,7 @@ EXAMPLE = CONFIGS / "llama3_8b_slurm_h100_gradients.toml"
 PARAMETERS = 8_030_261_248
 SHARD = PARAMETERS // 8
 EMBEDDINGS = 128_256 * 4096
-BUCKET = 32 << 20
+BUCKET = 128 << 20
 
 
 def config(**keys: object) -> RunConfig:
@@ -76,22 +76,31 @@ def test_every_step_sends_all_gradients_and_a_joiner_takes_no_outer_state(compre
 
 
 @pytest.mark.parametrize("averaging", ["updates", "gradients"])
-def test_both_ways_are_estimated_for_either_config(averaging):
+def test_both_ways_are_estimated_for_either_config_on_rocm(monkeypatch, averaging):
+    for module in ("config.accelerator_limits", "tools.planning.memory"):
+        monkeypatch.setattr(f"elastic_train.{module}.version", lambda _: "2.14.1+rocm7.0")
     of = config(diloco__averaging=averaging)
     # 7 bytes a parameter leave a host. A step of 6 s has a last backward pass of 1 s.
     at_100_s = 7 * PARAMETERS * 8 / 100e9
     assert diloco_cost(of).step_s(100, 6.0) == pytest.approx(6 + at_100_s / 20)
     assert gradient_cost(of).step_s(100, 6.0) == pytest.approx(6 + at_100_s - 1)
     # However fast the link is, the gradients of the embeddings come too late to be hidden.
-    # NCCL's process copies each of a rank's 4 bytes a parameter four times, which takes longer than this link.
+    # RCCL's process copies each of a rank's 4 bytes a parameter four times, which takes longer than this link.
     whole_s = gradient_cost(of).whole_s(1000)
     assert whole_s == pytest.approx(4 * 4 * SHARD / 20e9, rel=0.2)
     assert gradient_cost(of).step_s(1000, 6.0) == pytest.approx(6 + whole_s * EMBEDDINGS / PARAMETERS, abs=1e-5)
 
 
-def test_without_overlap_the_whole_exchange_adds_to_a_step():
-    cost = gradient_cost(config(diloco__overlap_backward="false"))
+@pytest.mark.parametrize("averaging", ["updates", "gradients"])
+def test_with_nccl_on_cuda_the_whole_exchange_adds_to_a_step(averaging):
+    cost = gradient_cost(config(diloco__averaging=averaging))
     assert cost.step_s(1000, 6.0) == pytest.approx(6 + 7 * PARAMETERS * 8 / 1000e9)
+
+
+def test_a_second_process_on_a_cuda_gpu_hides_nothing_and_adds_its_copies():
+    cost = gradient_cost(config(diloco__overlap_backward="true"))
+    assert cost.step_s(1000, 6.0) == pytest.approx(6 + 4 * 4 * SHARD / 20e9)
+    assert diloco_cost(config(diloco__averaging="updates", diloco__overlap_steps=2)).beside == 0
 
 
 def test_gloo_limits_a_fast_link():
@@ -101,11 +110,11 @@ def test_gloo_limits_a_fast_link():
 
 
 def test_the_deciding_link_is_where_gradients_keep_four_fifths_of_the_speed():
-    # A step computes for c = 6.326 s, and an exchange takes x. c + x / 20 = 0.8 (c + x - c / 6) gives x = 4 c / 9,
-    # which is 2.812 s for 449.7 Gbit.
+    # A step computes for c = 6.326 s, and an exchange takes x. c + x / 20 = 0.8 (c + x) gives x = 4 c / 15,
+    # which is 1.687 s for 449.7 Gbit.
     assert (
         advice(config())
-        == 'take diloco.averaging = "gradients" if a host\'s link has 160 Gbit/s or more, else "updates"'
+        == 'take diloco.averaging = "gradients" if a host\'s link has 267 Gbit/s or more, else "updates"'
     )
 
 
