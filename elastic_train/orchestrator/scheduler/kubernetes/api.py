@@ -133,6 +133,19 @@ class KubernetesApi:
             )
             _read_object(response)
 
+    def delete_pod(self, name: str, grace_s: int) -> None:
+        """Delete a pod."""
+        with _translate_errors():
+            options = self._write_options()
+            _read_object(
+                self._core.delete_namespaced_pod(name, self._namespace, grace_period_seconds=grace_s, **options)
+            )
+
+    def delete_secret(self, name: str) -> None:
+        """Delete a Secret."""
+        with _translate_errors():
+            _read_object(self._core.delete_namespaced_secret(name, self._namespace, **self._write_options()))
+
     def delete_pods(self, selector: str, grace_s: int) -> None:
         """Delete matching pods, if any."""
         with _translate_errors():

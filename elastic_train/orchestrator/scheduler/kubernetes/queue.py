@@ -1,7 +1,8 @@
 """Kubernetes as a batch system: a job is a Secret with its variables, plus pods or a MonarchMesh.
 
 The Secret owns the job's pods, and the controller's pod owns the Secret. With a controller outside the cluster, the
-Secret is deleted with its last pod. Nodes are never read, because that needs a right for the whole cluster.
+Secret is deleted with its last pod, if the account may patch it. Nodes are never read, because that needs a right for
+the whole cluster.
 
 A pod on a dead node stays Terminating until the node returns or is deleted. Its successor does not wait for it, unless
 a quota is full.
@@ -17,7 +18,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 
 from elastic_train import runtime
@@ -135,9 +136,10 @@ class KubernetesQueue(BatchQueue):
             api.list_pods(self._selector(job))
             if self._is_mesh:
                 self._ignore_missing(lambda: api.read_mesh(objects.mesh_name(job)))
+            else:
+                self._delete_pod(api, job, job)
             self._delete(api, job)
-            if self._hands_over_secret:
-                self._ignore_missing(lambda: api.patch_secret(job, {"metadata": {"ownerReferences": []}}))
+            self._ignore_missing(lambda: self._hand_over_secret(api, job, []))
             # Last, so that a full quota hides no missing right.
             self._create(api, replace(request, name=job, hosts=1))
         except ApiFailed as error:
@@ -146,9 +148,7 @@ class KubernetesQueue(BatchQueue):
     def submit(self, request: JobRequest) -> str:
         job = request.name
         try:
-            owners = self._create(self._api, request)
-            if self._hands_over_secret:
-                self._api.patch_secret(job, {"metadata": {"ownerReferences": [owner.reference() for owner in owners]}})
+            self._hand_over_secret(self._api, job, self._create(self._api, request))
         except ApiFailed as error:
             if error.reason != _ALREADY_EXISTS:
                 self._undo(job)
@@ -207,13 +207,17 @@ class KubernetesQueue(BatchQueue):
     def _is_mesh(self) -> bool:
         return self._settings.provision == "monarchmesh"
 
-    @property
-    def _hands_over_secret(self) -> bool:
-        """Whether a job's pods or mesh become the owners of its Secret, so that it is deleted with them.
-
-        Pods and Secret then own each other, and would outlive a controller's pod.
-        """
-        return self._is_mesh or self._owner is None
+    def _hand_over_secret(self, api: KubernetesApi, job: str, owners: Sequence[Owner]) -> None:
+        """Make a job's pods or mesh the owners of its Secret, so that it is deleted with them."""
+        if self._owner and not self._is_mesh:
+            # Pods and Secret would own each other, and outlive the controller's pod.
+            return
+        try:
+            api.patch_secret(job, {"metadata": {"ownerReferences": [owner.reference() for owner in owners]}})
+        except ApiFailed as error:
+            # The Role for pods lacks this right. The Secret is deleted with its job all the same.
+            if error.status != 403 or self._is_mesh:
+                raise
 
     def _selector(self, job: str) -> str:
         return f"{objects.MESH_LABEL}={objects.mesh_name(job)}" if self._is_mesh else _job_selector(job)
@@ -265,13 +269,34 @@ class KubernetesQueue(BatchQueue):
             if self._is_mesh:
                 self._ignore_missing(lambda: api.delete_mesh(objects.mesh_name(job)))
             else:
-                api.delete_pods(_job_selector(job), _CANCEL_GRACE_S)
+                for pod in api.list_pods(_job_selector(job)):
+                    self._delete_pod(api, job, pod["metadata"]["name"])
         except ApiFailed as error:
             if error.status == 403:
                 # The Secret has the run's token, and takes its pods with it.
-                api.delete_secrets(_job_selector(job))
+                self._delete_secret(api, job)
             raise
-        api.delete_secrets(_job_selector(job))
+        self._delete_secret(api, job)
+
+    def _delete_pod(self, api: KubernetesApi, job: str, name: str) -> None:
+        by_label = partial(api.delete_pods, _job_selector(job), _CANCEL_GRACE_S)
+        self._delete_object(partial(api.delete_pod, name, _CANCEL_GRACE_S), by_label)
+
+    def _delete_secret(self, api: KubernetesApi, job: str) -> None:
+        self._delete_object(partial(api.delete_secret, job), partial(api.delete_secrets, _job_selector(job)))
+
+    def _delete_object(self, by_name: Callable[[], None], by_label: Callable[[], None]) -> None:
+        """Delete by name. An account with the Role of an earlier release may only delete by label."""
+        try:
+            self._ignore_missing(by_name)
+        except ApiFailed as error:
+            if error.status != 403:
+                raise
+            try:
+                by_label()
+            except ApiFailed as second:
+                # The message names the right to ask for.
+                raise (error if second.status == 403 else second) from None
 
     def _undo(self, job: str) -> None:
         """Delete a partly created job. Leftover pods end by themselves, because the controller rejects them."""

@@ -308,7 +308,7 @@ def test_pod_logs_are_saved_when_the_job_is_cancelled(api, make_queue, tmp_path)
 def test_a_failed_cancel_raises_and_can_be_retried(api, make_queue):
     queue = make_queue()
     job = queue.submit(job_request())
-    api.failures.append(Failure("DELETE", "/pods$", 500, "InternalError"))
+    api.failures.append(Failure("DELETE", "/pods/", 500, "InternalError"))
     with pytest.raises(QueueUnreachable):
         queue.cancel(job)
     queue.cancel(job)
@@ -318,10 +318,25 @@ def test_a_failed_cancel_raises_and_can_be_retried(api, make_queue):
 def test_a_forbidden_cancel_is_a_refusal_and_still_deletes_the_secret(api, make_queue):
     queue = make_queue()
     job = queue.submit(job_request())
+    api.failures.append(Failure("DELETE", "/pods/", 403, "Forbidden", "cannot delete resource"))
     api.failures.append(Failure("DELETE", "/pods$", 403, "Forbidden", "cannot deletecollection"))
-    with pytest.raises(JobRefused, match="cannot deletecollection"):
+    with pytest.raises(JobRefused, match="cannot delete resource"):
         queue.cancel(job)
     assert not api.objects
+
+
+@pytest.mark.parametrize(
+    ("method", "path"),
+    [("DELETE", "/(pods|secrets)/"), ("PATCH", "/secrets/")],
+    ids=["of the first release", "of today"],
+)
+def test_a_controller_outside_the_cluster_needs_no_more_than_a_role_of_manifests(api, make_queue, method, path):
+    api.failures.append(Failure(method, path, 403, "Forbidden", times=100))
+    queue = make_queue()
+    queue.check()
+    job, other = queue.submit(job_request()), queue.submit(job_request("other", hosts=1))
+    queue.cancel(job)
+    assert (api.names("secrets"), api.names("pods")) == ([other], ["other-0"])
 
 
 def test_the_check_sends_every_change_of_a_job_and_stores_nothing(api, make_queue, provision):
