@@ -4,9 +4,11 @@ Only the config is imported here. A command imports the rest, above all torch, a
 help and errors appear at once.
 
 - ``init_command``: init
+- ``first_answers``: what init is told
 - ``first_config``: the config that init writes
 - ``first_data``: the datasets of that config
 - ``first_weights``: its published model
+- ``first_machines``: its nodes, GPUs and jobs
 - ``train_commands``: run, submit
 - ``run_commands``: list, status, watch, dashboard, report, stop, inject, drain, hosts
 - ``change_commands``: scale, set, checkpoint

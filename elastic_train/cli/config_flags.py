@@ -185,7 +185,7 @@ def load(
     resumed: Location | None = None,
     find_length: FindLength | None = None,
 ) -> Loaded:
-    """Load a config file with the flags applied, and add the notes on this machine and on the outer optimizer.
+    """Load a config file with the flags applied, and add the notes on this machine, the jobs and the outer optimizer.
 
     This runs the code that the config names, so it is only for a config that the user has named.
 
@@ -196,11 +196,13 @@ def load(
     loaded = load_config(config, given, os.environ, is_users=is_users, resumed=resumed, find_length=find_length)
 
     from elastic_train.replica.own_code.inspection import inspected
+    from elastic_train.tools.planning.job_notes import job_notes
 
     loaded = inspected(loaded, resumes=resumed is not None)
     device_notes = notes_on_cpu(loaded.config) if _on_cpu(loaded.config) else ()
     torch_notes = filter(None, [shared_torch_note(loaded.config)])
-    return replace(loaded, notes=(*loaded.notes, *device_notes, *torch_notes)).with_outer_note()
+    notes = (*loaded.notes, *device_notes, *torch_notes, *job_notes(loaded.config))
+    return replace(loaded, notes=notes).with_outer_note()
 
 
 def length_finder(

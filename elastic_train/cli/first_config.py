@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 import os
-import re
 import tempfile
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from elastic_train.cli.first_data import (
-    SELECTING,
-    check_with_flags,
-    chosen_sources,
-    refuse_unwritable,
-    shared_flags,
-)
+from elastic_train.cli.first_answers import Entry, InitAnswers
+from elastic_train.cli.first_data import check_with_flags, refuse_unwritable, shared_flags
+from elastic_train.cli.first_machines import NodeLayout, cluster_notes, layout_lines, layout_of, machine_entries
 from elastic_train.cli.first_weights import (
     fetch_tokenizer,
     fetch_weights,
@@ -33,6 +29,7 @@ from elastic_train.config import (
     SourceConfig,
     load_config,
 )
+from elastic_train.config.errors import WARNING
 from elastic_train.config.keys import source_lines, value_text
 from elastic_train.config.length import EPOCHS, STEPS
 from elastic_train.config.mixture import SOURCES, source_names, training_sources
@@ -40,7 +37,6 @@ from elastic_train.config.model.files import CONFIG
 from elastic_train.config.model.flavors import FLAVORS, FOR_ANY_TOKENIZER
 from elastic_train.config.model.parameter_count import total
 from elastic_train.config.model.schema import TRANSFORMERS, is_wrapped, model_title, shape_of
-from elastic_train.config.path_keys import names_data
 from elastic_train.data.input_checks import check_inputs, preview_holdout, source_warnings
 from elastic_train.data.run_data import describe_source
 from elastic_train.data.sources import STDLIB, Source, find_training_sources, source_of
@@ -54,17 +50,16 @@ from elastic_train.replica.own_code.inspection import inspected
 from elastic_train.replica.weights.initial import find_initial_weights
 from elastic_train.storage.store_path import is_url, parse_url
 from elastic_train.tools.planning.averaging import advice, failure_text
+from elastic_train.tools.planning.input_notes import epochs_notes
+from elastic_train.tools.planning.job_notes import HostNeeds, host_needs
 from elastic_train.tools.planning.memory import needed_on_host
 
 _LARGE_DIM = 1024
 """From this width on, a model gets settings for accelerators."""
-_NODE_GPUS = 8
 _LONGEST_ON_CPU, _LONGEST_ON_GPU = 1024, 8192
 """Of a sequence, unless the user names its length."""
 _EPOCHS = 2
 """Of a trained model, as in Tulu 3 (arXiv 2411.15124). With more, a model tends to memorize small data."""
-_HOST = re.compile(r"(?:\[[^\[\]]*\]|[^\s,])+")
-"""A comma in brackets belongs to a range, as in node[1-4,7]."""
 
 _HEAD = """\
 # Written by `elastic-train init`. `elastic-train run --help-all` explains every key.
@@ -72,68 +67,10 @@ _HEAD = """\
 """
 
 
-@dataclass(frozen=True, kw_only=True)
-class InitAnswers:
-    """The user's choices. Empty or None: derive it from the others."""
-
-    data: tuple[str, ...] = (STDLIB,)
-    column: tuple[str, ...] = ()
-    subset: tuple[str, ...] = ()
-    split: tuple[str, ...] = ()
-    files: tuple[str, ...] = ()
-    weights: str = ""
-    tokenizer: str = ""
-    model: str = ""
-    size: str = ""
-    scheduler: str = "local"
-    replicas: int = 2
-    averaging: str = "updates"
-    gpus: int | None = None
-    steps: int | None = None
-    epochs: float | None = None
-    """If set, the config has these, and ``steps`` are only what its intervals are fitted to."""
-    seq_len: int | None = None
-    hosts: str = ""
-    partition: str = ""
-    image: str = ""
-    volume: str = ""
-    store: str = ""
-    gpu_type: str = ""
-    python: str = ""
-
-    @property
-    def family(self) -> str:
-        """The chosen family, or the first that has the chosen size."""
-        return self.model or next((name for name, flavors in FLAVORS.items() if self.size in flavors), "llama3")
-
-    def selection(self) -> dict[str, tuple[str, ...]]:
-        """Return the choices that select a part of the data."""
-        return {name: getattr(self, name) for name in SELECTING}
-
-    def sources(self) -> list[SourceConfig]:
-        """Return the datasets to train on. Raises as `chosen_sources` does."""
-        return chosen_sources(self.data, self.selection())
-
-    def is_elsewhere(self, path: str) -> bool:
-        """Return whether `path` may exist on the cluster alone, so that it cannot be checked here."""
-        return self.scheduler != "local" and path.startswith("/") and not names_data(path)
-
-    def has_inputs_elsewhere(self) -> bool:
-        """Return whether data or tokenizer may exist on the cluster alone, so that tokens cannot be counted."""
-        return any(map(self.is_elsewhere, (*self.data, self.tokenizer)))
-
-
-class _Entry(NamedTuple):
-    key: str
-    value: Any
-    comment: str = ""
-    """Never the user's text, which could break the line."""
-
-
 class _Model(NamedTuple):
     """The chosen model."""
 
-    entries: list[_Entry]
+    entries: list[Entry]
     settings: ModelConfig
     """With the sizes that only its files or its code tell."""
     notes: list[str]
@@ -147,8 +84,8 @@ class FirstConfig(NamedTuple):
     """A config that passes the checks of a run, and what to tell the user."""
 
     text: str
-    reads: list[str]
-    """Lines on what the run will read."""
+    lines: list[str]
+    """On what the run will read, and the machines that it takes."""
     notes: list[str]
 
 
@@ -217,7 +154,7 @@ def _with_seq_len(answers: InitAnswers, model: _Model) -> InitAnswers:
         return answers
     config = _config_of(_entries(answers, model), model)
     longest = longest_conversation(find_training_sources(config), Path(config.model.hf_assets_path))
-    most = min(_LONGEST_ON_GPU if _gpus(answers, model) else _LONGEST_ON_CPU, shape_of(model.settings).positions)
+    most = min(_LONGEST_ON_GPU if _layout(answers, model).gpus else _LONGEST_ON_CPU, shape_of(model.settings).positions)
     fitting = min(1 << max(0, longest - 1).bit_length(), most)
     return replace(answers, seq_len=fitting) if fitting > config.training.seq_len else answers
 
@@ -242,18 +179,19 @@ def _with_length(answers: InitAnswers, model: _Model) -> tuple[InitAnswers, list
     notes = list(length.notes)
     if not answers.epochs and epochs < _EPOCHS:
         notes.append(f"that is {_EPOCHS} epochs of the smallest source: a model that rereads it often gets worse")
-    if not _gpus(answers, model) and (length.steps or 0) > usual:
+    if not _layout(answers, model).gpus and (length.steps or 0) > usual:
         notes.append(f"without a GPU that may take long: for a trial, repeat init with --force --steps {usual}")
     return replace(answers, steps=length.steps, epochs=epochs), notes
 
 
 def _config_for(answers: InitAnswers, model: _Model) -> FirstConfig:
-    entries = _entries(answers, model)
+    layout = _layout(answers, model)
+    entries = _entries(answers, model, host_needs(_config_of(_entries(answers, model), model)))
     config, notes = _config_of(entries, model), [*model.notes]
     if names := variables_left_here(config):
         index = next(number for number, entry in enumerate(entries) if entry.key == "scheduler.python")
         comment = "The hosts get the controller's values of these, for the object store."
-        entries.insert(index + 1, _Entry("scheduler.environment", names, comment))
+        entries.insert(index + 1, Entry("scheduler.environment", names, comment))
     sources = training_sources(config)
     checkable_sources = {
         section: source_of(config, section)
@@ -265,14 +203,19 @@ def _config_for(answers: InitAnswers, model: _Model) -> FirstConfig:
             notes.append(holdout.note(config, source))
     if len(checkable_sources) == len(sources) and not answers.is_elsewhere(answers.tokenizer):
         notes += check_inputs(config)
+        # The estimate may need a cache, which only the hosts must have.
+        with suppress(EnvironmentProblem):
+            notes += [note for note in epochs_notes(config, [*checkable_sources.values()]) if note.startswith(WARNING)]
     else:
         notes += source_warnings(config, list(checkable_sources.values()))
     if answers.epochs:
         comment = "Passes over the data. The warm-up and the intervals below count steps, and suit this length."
-        entries = [_Entry(EPOCHS, answers.epochs, comment) if entry.key == STEPS else entry for entry in entries]
-    return FirstConfig(
-        _text(entries), list(_reads(answers, config, checkable_sources)), [*notes, *_notes(answers, config)]
-    )
+        entries = [Entry(EPOCHS, answers.epochs, comment) if entry.key == STEPS else entry for entry in entries]
+    lines = list(_reads(answers, config, checkable_sources))
+    if answers.scheduler != "local":
+        lines += layout_lines(layout, config)
+        notes += cluster_notes(answers, layout, config)
+    return FirstConfig(_text(entries), lines, [*notes, *_notes(answers, config)])
 
 
 def averaging_advice(answers: InitAnswers) -> str:
@@ -281,8 +224,8 @@ def averaging_advice(answers: InitAnswers) -> str:
     return advice(_config_of(_entries(answers, model), model))
 
 
-def _entries(answers: InitAnswers, model: _Model) -> list[_Entry]:
-    return [*model.entries, *_training(answers, model), *_machines(answers, _gpus(answers, model))]
+def _entries(answers: InitAnswers, model: _Model, needs: HostNeeds | None = None) -> list[Entry]:
+    return [*model.entries, *_training(answers, model), *machine_entries(answers, _layout(answers, model), needs)]
 
 
 def _model_of(answers: InitAnswers) -> _Model:
@@ -294,9 +237,9 @@ def _model_of(answers: InitAnswers) -> _Model:
         raise ConfigError(f"--model {answers.family} has no --size {flavor}: choose {', '.join(flavors)}")
     summary = flavors[flavor].summary
     entries = [
-        _Entry("model.name", answers.family),
-        _Entry("model.flavor", flavor, f"{summary}. Keys such as n_layers and dim change single sizes."),
-        _Entry(
+        Entry("model.name", answers.family),
+        Entry("model.flavor", flavor, f"{summary}. Keys such as n_layers and dim change single sizes."),
+        Entry(
             "model.hf_assets_path",
             fetch_tokenizer(answers.tokenizer),
             "Folder of the tokenizer; empty: the embedded one.",
@@ -310,24 +253,24 @@ def _published_model(answers: InitAnswers) -> _Model:
     folder = fetch_weights(answers.weights, needs_tokenizer=not answers.tokenizer)
     assets = fetch_tokenizer(answers.tokenizer) if answers.tokenizer else str(folder)
     comment = "Folder of the tokenizer." if answers.tokenizer else f"Folder of the model. Its {CONFIG} gives the sizes."
-    entries = [_Entry("model.hf_assets_path", assets, comment)]
+    entries = [Entry("model.hf_assets_path", assets, comment)]
     reason, notes = needs_transformers(folder), list[str]()
     if reason or answers.model:
-        entries.insert(0, _Entry("model.name", TRANSFORMERS, "Experimental: the model's code is that library's."))
+        entries.insert(0, Entry("model.name", TRANSFORMERS, "Experimental: the model's code is that library's."))
         notes += [f"transformers' own code trains this model, which is experimental: {reason}"] * bool(reason)
-    entries.append(_Entry("checkpoint.initial_load_in_hf", True, "Begin with the published weights."))
-    entries += [_Entry("checkpoint.initial_load_path", str(folder))] * bool(answers.tokenizer)
-    loaded = inspected(replace(_load_entries([*entries, _Entry("training.seq_len", 1)]), notes=()))
+    entries.append(Entry("checkpoint.initial_load_in_hf", True, "Begin with the published weights."))
+    entries += [Entry("checkpoint.initial_load_path", str(folder))] * bool(answers.tokenizer)
+    loaded = inspected(replace(_load_entries([*entries, Entry("training.seq_len", 1)]), notes=()))
     config, remarks = find_initial_weights(loaded.config)
     if shape_of(config.model).experts:
-        entries.append(_Entry("model.load_balance_coeff", 0.0, "Leaves the bias that balances the experts alone."))
+        entries.append(Entry("model.load_balance_coeff", 0.0, "Leaves the bias that balances the experts alone."))
     if answers.scheduler != "local":
         notes.append(f"the controller and all hosts must see {folder}")
     summary = f"the model is {model_title(config.model)}, {total(shape_of(config.model)):,} parameters"
     return _Model(entries, config.model, [summary, *notes, *loaded.notes, *remarks, *splitting_notes(Path(assets))])
 
 
-def _config_of(entries: list[_Entry], model: _Model) -> RunConfig:
+def _config_of(entries: list[Entry], model: _Model) -> RunConfig:
     config = _load_entries(entries).config
     return replace(config, model=model.settings) if is_wrapped(config.model) else config
 
@@ -348,14 +291,14 @@ def _reads(answers: InitAnswers, config: RunConfig, sources: Mapping[str, Source
             )
 
 
-def _data(sources: list[SourceConfig]) -> Iterator[_Entry]:
+def _data(sources: list[SourceConfig]) -> Iterator[Entry]:
     if len(sources) > 1:
         comment = "A source's share of the tokens is its weight over the sum of all weights, whatever its size."
-        yield _Entry(SOURCES, sources, comment)
+        yield Entry(SOURCES, sources, comment)
         return
-    yield _Entry("training.dataset", sources[0].dataset, "A file, a folder, or a name on the Hugging Face hub.")
+    yield Entry("training.dataset", sources[0].dataset, "A file, a folder, or a name on the Hugging Face hub.")
     yield from (
-        _Entry(f"training.{name}", value) for name, value in sources[0].table().items() if name.startswith("dataset_")
+        Entry(f"training.{name}", value) for name, value in sources[0].table().items() if name.startswith("dataset_")
     )
 
 
@@ -377,118 +320,70 @@ def _recipe(answers: InitAnswers, model: _Model) -> _Recipe:
         return _Recipe(10_000, 2048, 4, lr, 30) if model.is_large else _Recipe(300, 128, 4, lr, 10)
     # The curve passes through a rate that suits SmolLM2-135M, and near the recipes of torchtune and Tulu 3.
     lr = min(2e-3, 1e-4 * (576 / shape.dim) ** 1.25)
-    if _gpus(answers, model):
+    if _layout(answers, model).gpus:
         # A wrapped model holds all logits of a batch at once.
         return _Recipe(1000, min(2048, shape.positions), 1 if is_wrapped(model.settings) else 4, lr, 30)
     return _Recipe(60, min(128, shape.positions), 1, lr, 10)
 
 
-def _training(answers: InitAnswers, model: _Model) -> Iterator[_Entry]:
+def _training(answers: InitAnswers, model: _Model) -> Iterator[Entry]:
     recipe, is_large = _recipe(answers, model), model.is_large
     steps = answers.steps or recipe.steps
     yield from _data(answers.sources())
-    yield _Entry(STEPS, steps)
+    yield Entry(STEPS, steps)
     seq_len = answers.seq_len or recipe.seq_len
-    yield _Entry("training.seq_len", seq_len)
+    yield Entry("training.seq_len", seq_len)
     # The memory of a step goes by its tokens.
     batch = max(1, recipe.batch * recipe.seq_len // seq_len)
-    yield _Entry("training.local_batch_size", batch, "Sequences of each rank in one step.")
-    yield _Entry("optimizer.lr", float(f"{recipe.lr:.1e}"), "A starting value.")
-    yield _Entry("optimizer.decay_norms_and_embeddings", False)
-    yield _Entry("lr_scheduler.warmup_steps", max(1, min(1000, steps // 10)))
+    yield Entry("training.local_batch_size", batch, "Sequences of each rank in one step.")
+    yield Entry("optimizer.lr", float(f"{recipe.lr:.1e}"), "A starting value.")
+    yield Entry("optimizer.decay_norms_and_embeddings", False)
+    yield Entry("lr_scheduler.warmup_steps", max(1, min(1000, steps // 10)))
     if not is_large:
-        yield _Entry("activation_checkpoint.mode", "none")
+        yield Entry("activation_checkpoint.mode", "none")
+    elif _layout(answers, model).gpus and not is_wrapped(model.settings):
+        yield Entry(
+            "compile.enable", True, "Faster steps after a slow first one. Restarts and new hosts reuse the kernels."
+        )
     interval = min(steps, recipe.interval)
     yield from _averaging(answers, interval)
-    yield _Entry(
+    yield Entry(
         "validation.holdout", 0.01, "Share of the documents that are kept out of training, for the held-out loss."
     )
     # Evaluations and checkpoints follow syncs.
     every = max(1, min(500, steps // 3) // interval) * interval
-    yield _Entry("validation.freq", every)
-    if answers.weights and not _gpus(answers, model):
-        yield _Entry("validation.steps", 16, "Batches in an evaluation. More take long on a CPU.")
+    yield Entry("validation.freq", every)
+    if answers.weights and not _layout(answers, model).gpus:
+        yield Entry("validation.steps", 16, "Batches in an evaluation. More take long on a CPU.")
     shared = "" if answers.scheduler == "local" or answers.store else " All hosts must see job.dump_folder."
-    yield _Entry(
+    yield Entry(
         "checkpoint.enable", True, f"For --resume, also after the end, and in case all replicas fail together.{shared}"
     )
     if answers.store:
-        yield _Entry("checkpoint.folder", answers.store, "Every host needs credentials for it (docs/recovery.md).")
-    yield _Entry("checkpoint.interval", every)
-    yield _Entry("checkpoint.last_save_model_only", False)
+        yield Entry("checkpoint.folder", answers.store, "Every host needs credentials for it (docs/recovery.md).")
+    yield Entry("checkpoint.interval", every)
+    if is_large or answers.scheduler != "local":
+        comment = "Each takes up to 16 bytes for a parameter. A single restarted replica reads none."
+        yield Entry("checkpoint.keep_latest_k", 2, comment)
+    yield Entry("checkpoint.last_save_model_only", False)
 
 
-def _averaging(answers: InitAnswers, interval: int) -> Iterator[_Entry]:
+def _averaging(answers: InitAnswers, interval: int) -> Iterator[Entry]:
     if answers.averaging == "gradients":
         comment = 'Data parallel training. "updates": DiLoCo, for slow links. A dry run compares them.'
-        yield _Entry("diloco.averaging", answers.averaging, comment)
-        yield _Entry("diloco.sync_every", interval, "Steps between two comparisons of the replicas' hashes.")
+        yield Entry("diloco.averaging", answers.averaging, comment)
+        yield Entry("diloco.sync_every", interval, "Steps between two comparisons of the replicas' hashes.")
         comment = "Survivors train the batch of a replica that is down, so steps take longer. false: the batch shrinks."
-        yield _Entry("diloco.constant_batch", True, comment)
+        yield Entry("diloco.constant_batch", True, comment)
         return
-    yield _Entry("diloco.sync_every", interval, "Steps between two averagings. The run chooses the outer optimizer.")
-    if answers.scheduler != "local" and answers.replicas > 1:
-        yield _Entry("diloco.grace_s", 5.0, "How long the others wait for a slow or hung replica.")
+    yield Entry("diloco.sync_every", interval, "Steps between two averagings. The run chooses the outer optimizer.")
 
 
-def _machines(answers: InitAnswers, gpus: int) -> Iterator[_Entry]:
-    yield _Entry(
-        "orchestrator.replicas", answers.replicas, "Copies of the model. While one restarts, the others train."
-    )
-    yield _Entry("orchestrator.procs_per_replica", max(1, gpus), "Ranks of each replica: one for each accelerator.")
-    if answers.scheduler == "local":
-        return
-    yield _Entry("orchestrator.start_timeout_s", 1800.0, "Includes the wait for hosts.")
-    yield _Entry("scheduler.kind", answers.scheduler)
-    yield _Entry(
-        "scheduler.python", answers.python, "The hosts' Python with elastic_train; empty: the same path as here."
-    )
-    yield _Entry("scheduler.start_timeout_s", 300.0)
-    match answers.scheduler:
-        case "ssh":
-            yield _Entry("scheduler.hosts", _HOST.findall(answers.hosts), "ssh must need no password.")
-        case "slurm":
-            yield _Entry("scheduler.slurm.partition", answers.partition, "Empty: the cluster's default.")
-            yield _Entry("scheduler.slurm.account", "")
-            yield _Entry("scheduler.slurm.gpus_per_node", gpus)
-            yield _Entry("scheduler.slurm.mem", "0", "All memory of a node.")
-        case "kubernetes":
-            yield from _pods(answers, gpus)
-        case "skypilot":
-            accelerators = f"{answers.gpu_type or 'H100'}:{gpus}" if gpus else ""
-            yield _Entry("scheduler.skypilot.accelerators", accelerators)
-            yield _Entry("scheduler.skypilot.image_id", answers.image and f"docker:{answers.image}")
-            yield _Entry(
-                "scheduler.skypilot.setup", [], "Shell lines that install elastic_train, unless the image has it."
-            )
-            yield _Entry("scheduler.skypilot.sdk_python", "", "A local Python that has skypilot.")
+def _layout(answers: InitAnswers, model: _Model) -> NodeLayout:
+    return layout_of(answers, is_large=model.is_large)
 
 
-def _pods(answers: InitAnswers, gpus: int) -> Iterator[_Entry]:
-    section = "scheduler.kubernetes"
-    yield _Entry(f"{section}.namespace", "default")
-    yield _Entry(f"{section}.image", answers.image)
-    if gpus:
-        yield _Entry(f"{section}.resources", [f"{answers.gpu_type or 'nvidia.com/gpu'}={gpus}"])
-        yield _Entry(f"{section}.shared_memory", "16Gi", "The default of 64 MiB is too little for NCCL.")
-    yield _Entry(f"{section}.volumes", [answers.volume] if answers.volume else [], 'Each is "claim:/path".')
-    if answers.volume:
-        comment = "Run folders." if answers.store else "Run folders and checkpoints."
-        yield _Entry("job.dump_folder", answers.volume.partition(":")[2], comment)
-
-
-def _gpus(answers: InitAnswers, model: _Model) -> int:
-    """Return the accelerators of each replica."""
-    if answers.gpus is not None:
-        return answers.gpus
-    is_large = model.is_large
-    if answers.scheduler != "local":
-        return _NODE_GPUS if is_large else int(bool(answers.gpu_type))
-    share = len(visible_devices.find(os.environ).ids) // answers.replicas
-    return share if is_large else min(1, share)
-
-
-def _load_entries(entries: list[_Entry]) -> Loaded:
+def _load_entries(entries: list[Entry]) -> Loaded:
     """Load the entries as flags, so that an error names no line of a file that was never written."""
     flags = {entry.key: value_text(entry.value) for entry in entries}
     refuse_unwritable(flags.values())
@@ -496,9 +391,9 @@ def _load_entries(entries: list[_Entry]) -> Loaded:
         return load_config(Path(empty.name), flags, {})
 
 
-def _text(entries: list[_Entry]) -> str:
+def _text(entries: list[Entry]) -> str:
     lines = []
-    groups: dict[str, list[_Entry]] = {}
+    groups: dict[str, list[Entry]] = {}
     for entry in entries:
         groups.setdefault(entry.key.rpartition(".")[0], []).append(entry)
     for section, group in groups.items():
@@ -517,15 +412,8 @@ def _text(entries: list[_Entry]) -> str:
 def _notes(answers: InitAnswers, config: RunConfig) -> Iterator[str]:
     for path in filter(answers.is_elsewhere, dict.fromkeys((*answers.data, answers.tokenizer))):
         yield f"{path} does not exist on this machine, so it was not checked"
-    if answers.scheduler == "kubernetes" and not (answers.volume or answers.store):
-        yield (
-            "checkpoints need a shared volume: set scheduler.kubernetes.volumes, and job.dump_folder on it, or give "
-            "--store"
-        )
-    if answers.scheduler == "skypilot" and not answers.image:
-        yield "the machines need elastic_train: set scheduler.skypilot.setup and scheduler.python (docs/skypilot.md)"
     if answers.scheduler != "local":
-        if config.diloco.traits.averages_gradients and answers.replicas > 1:
+        if config.diloco.traits.averages_gradients and config.orchestrator.replicas > 1:
             yield f"by the dry run's estimate, {advice(config)}"
             yield failure_text(config)
         return

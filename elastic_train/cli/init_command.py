@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, get_args
@@ -15,15 +15,17 @@ import click
 from elastic_train.cli.repeated_flags import override_note
 from elastic_train.cli.suggestions import command_line
 from elastic_train.config import ConfigError, EnvironmentProblem
+from elastic_train.config.errors import note_lines
 from elastic_train.config.model.flavors import FLAVORS, Flavor
 from elastic_train.config.model.schema import TRANSFORMERS
 from elastic_train.number_flags import FiniteFloat
 
 if TYPE_CHECKING:
-    from elastic_train.cli.first_config import InitAnswers
+    from elastic_train.cli.first_answers import InitAnswers
 
 _SCHEDULERS = ("local", "ssh", "slurm", "kubernetes", "skypilot")
 _AVERAGINGS = ("updates", "gradients")
+_MOST_NODE_GPUS = 72
 _ONLY_FOR = {
     "hosts": ("ssh",),
     "partition": ("slurm",),
@@ -31,6 +33,10 @@ _ONLY_FOR = {
     "volume": ("kubernetes",),
     "gpu_type": ("kubernetes", "skypilot"),
     "python": _SCHEDULERS[1:],
+    "gpus_per_node": _SCHEDULERS[1:],
+    "nodes": _SCHEDULERS[2:],
+    "time_limit": ("slurm",),
+    "namespace": ("kubernetes",),
 }
 _NEEDED = {"ssh": "hosts", "kubernetes": "image"}
 _QUESTIONS = {
@@ -40,6 +46,10 @@ _QUESTIONS = {
     "volume": "Shared volume for checkpoints, as claim:/path",
     "gpu_type": "Type of accelerator, as amd.com/gpu on Kubernetes or H100 on SkyPilot (empty: the default)",
     "python": "Python on the hosts (empty: the same path as here)",
+}
+_LAST_QUESTIONS = {
+    "time_limit": "Time limit of the partition, as 1-00:00:00 (empty: 1 to 7 days)",
+    "namespace": "Namespace, which must have the volume's claim (empty: default)",
 }
 
 
@@ -87,14 +97,34 @@ class _Family(click.Choice[str]):
     "[default: tiny; with a large tokenizer, of llama3 20M on this machine and 1B on a cluster]",
 )
 @click.option("--scheduler", type=click.Choice(_SCHEDULERS), help="Where to train. [default: local, this machine]")
-@click.option("--replicas", type=click.IntRange(min=1), metavar="N", help="Copies of the model. [default: 2]")
+@click.option(
+    "--replicas",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="Copies of the model. [default: 2, or as many as --nodes hold]",
+)
 @click.option(
     "--averaging",
     type=click.Choice(_AVERAGINGS),
     help="updates: DiLoCo, for slow links. gradients: data parallel training, for fast ones. [default: updates]",
 )
 @click.option(
-    "--gpus", type=click.IntRange(min=0), metavar="N", help="Accelerators of each replica. [default: by size]"
+    "--gpus",
+    type=click.IntRange(min=0),
+    metavar="N",
+    help="GPUs of each replica, on all its nodes together. [default: by size, or its share of --nodes]",
+)
+@click.option(
+    "--gpus_per_node",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="Any cluster: GPUs of each node. A replica with more spans nodes. [default: those of a replica, at most 8]",
+)
+@click.option(
+    "--nodes",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="slurm, kubernetes, skypilot: nodes of the whole run. [default: as many as the replicas take]",
 )
 @click.option("--steps", type=click.IntRange(min=1), metavar="N", help="Training steps. [default: by size]")
 @click.option(
@@ -111,6 +141,12 @@ class _Family(click.Choice[str]):
 )
 @click.option("--hosts", metavar="A,B,...", help="ssh: the hosts.")
 @click.option("--partition", help="slurm: the partition.")
+@click.option(
+    "--time_limit",
+    metavar="TIME",
+    help="slurm: of each job, as 1-00:00:00. The run goes on beyond it. [default: 1 to 7 days]",
+)
+@click.option("--namespace", help="kubernetes: the run's namespace, which must have the claim. [default: default]")
 @click.option("--image", help="kubernetes, skypilot: container image with elastic_train.")
 @click.option("--volume", metavar="CLAIM:/PATH", help="kubernetes: shared volume for run folders and checkpoints.")
 @click.option("--store", metavar="URL", help="s3:// or gs:// URL for the checkpoints. [default: the run's folder]")
@@ -129,7 +165,8 @@ def init(file: str, force: bool, **flags: Any) -> int:
 
     Learning rate, batch size and interval are starting values: tune them for a long run.
     """
-    from elastic_train.cli.first_config import InitAnswers, first_config
+    from elastic_train.cli.first_answers import InitAnswers
+    from elastic_train.cli.first_config import first_config
     from elastic_train.observe.terminal import printable
 
     path = Path(os.path.expanduser(file))
@@ -143,18 +180,29 @@ def init(file: str, force: bool, **flags: Any) -> int:
             raise click.UsageError(f"{path} exists: name another file, or overwrite it with --force")
     answers = _ask_last(_ask(InitAnswers())) if asks else _with_last_values(InitAnswers(**given))
     _check_flags(answers)
-    text, reads, notes = first_config(answers)
+    text, lines, notes = first_config(answers)
     with path.open("w" if force else "x", encoding="utf-8") as out:
         out.write(text)
-    for line in (*reads, *(f"note: {note}" for note in notes)):
+    for line in (*lines, *note_lines(notes)):
         # The lines have names of the user's files, which must not control the terminal.
         click.echo(printable(line))
-    name = f"./{path}" if str(path).startswith("-") else path
     click.echo(f"wrote {path}")
-    if answers.scheduler != "local":
-        click.echo(f"to check the cluster: {command_line('doctor', name)}")
-    click.echo(f"to train: {command_line('run', name)}")
+    for line in _next_steps(answers, f"./{path}" if str(path).startswith("-") else str(path)):
+        click.echo(line)
     return 0
+
+
+def _next_steps(answers: InitAnswers, file: str) -> Iterator[str]:
+    if answers.scheduler != "local":
+        yield f"to see the plan and a replica's job: {command_line('run', file, '--dry_run')}"
+        yield f"to check the cluster: {command_line('doctor', file)}"
+    if answers.scheduler == "kubernetes":
+        # A namespace that has the claim exists, and `kubectl delete -f` must not take it along.
+        exists = answers.namespace and answers.volume and not answers.volume.startswith("/")
+        manifests = command_line("manifests", file, *["--existing_namespace"] * bool(exists), "--out", "manifests")
+        yield f"to train: {manifests} && kubectl apply -f manifests"
+    else:
+        yield f"to train: {command_line('submit' if answers.scheduler == 'slurm' else 'run', file)}"
 
 
 def _is_interactive() -> bool:
@@ -186,6 +234,7 @@ def _check_flags(answers: InitAnswers) -> None:
 
 
 def _ask(answers: InitAnswers) -> InitAnswers:
+    from elastic_train.cli.first_answers import USUAL_REPLICAS
     from elastic_train.cli.first_config import check_data, usual_size
     from elastic_train.cli.first_weights import is_published
 
@@ -203,11 +252,13 @@ def _ask(answers: InitAnswers) -> InitAnswers:
         answers, size = replace(answers, weights=answers.tokenizer, tokenizer=""), ""
     elif size not in sizes:
         size = click.prompt(f"Size ({', '.join(sizes)})", usual, type=click.Choice(sizes, False), show_choices=False)
-    replicas = click.prompt("Replicas", answers.replicas, type=click.IntRange(min=1))
+    replicas = click.prompt("Replicas", USUAL_REPLICAS, type=click.IntRange(min=1))
     answers = replace(answers, size=size, replicas=replicas)
     if scheduler == "local":
         return answers
-    more: dict[str, Any] = {"gpus": click.prompt("Accelerators of each replica", type=click.IntRange(min=0))}
+    more: dict[str, Any] = {
+        "gpus": click.prompt("GPUs of each replica, on all its nodes together", type=click.IntRange(min=0))
+    }
     for name, question in _QUESTIONS.items():
         if scheduler in _ONLY_FOR[name]:
             more[name] = click.prompt(
@@ -217,18 +268,30 @@ def _ask(answers: InitAnswers) -> InitAnswers:
 
 
 def _ask_last(answers: InitAnswers) -> InitAnswers:
-    """Ask for the store and what to average. Prepared answers may end before these, and then get the defaults."""
+    """Ask what later releases have added. Prepared answers may end before these, and then get the defaults."""
     from elastic_train.cli.first_config import averaging_advice, check_store
+    from elastic_train.cli.first_machines import layout_of
 
     try:
         if answers.scheduler != "local":
             question = "URL for checkpoints, as s3://bucket/run (empty: the hosts share a folder)"
             answers = _ask_until_valid(answers, "store", question, check_store)
-        if answers.replicas == 1:
-            return answers
-        click.echo("Replicas average updates (DiLoCo, for slow links) or gradients (data parallel, with a lower loss).")
-        click.echo(f"By the dry run's estimate, {averaging_advice(answers)}.")
-        return replace(answers, averaging=click.prompt("Average", answers.averaging, type=click.Choice(_AVERAGINGS)))
+        if answers.replicas > 1:
+            click.echo("Replicas average updates (DiLoCo, for slow links) or gradients (data parallel, a lower loss).")
+            click.echo(f"By the dry run's estimate, {averaging_advice(answers)}.")
+            averaging = click.prompt("Average", answers.averaging, type=click.Choice(_AVERAGINGS))
+            answers = replace(answers, averaging=averaging)
+        if (gpus := answers.gpus or 0) > 1:
+            usual = layout_of(answers, is_large=True).gpus_on_host
+            even = sorted({usual, *(count for count in range(1, _MOST_NODE_GPUS + 1) if gpus % count == 0)})
+            answers = replace(
+                answers, gpus_per_node=click.prompt("GPUs of a replica on each node", usual, type=click.Choice(even))
+            )
+        for name, question in _LAST_QUESTIONS.items():
+            if answers.scheduler in _ONLY_FOR[name]:
+                answer: dict[str, Any] = {name: click.prompt(question, "", show_default=False).strip()}
+                answers = replace(answers, **answer)
+        return answers
     except click.Abort as abort:
         # click raises the same for Ctrl-C.
         if not isinstance(abort.__context__, EOFError):

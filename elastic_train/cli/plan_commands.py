@@ -15,6 +15,7 @@ from elastic_train.cli.console import ignore_write_errors
 from elastic_train.cli.path_arguments import CONFIG, FOLDER, FOLDER_OR_URL, resolve_path
 from elastic_train.cli.train_commands import keys_left_open, load_named, overriding_keys
 from elastic_train.config import RunConfig
+from elastic_train.config.errors import note_lines
 from elastic_train.number_flags import FiniteFloat
 from elastic_train.storage.store_path import is_url, location
 from elastic_train.tools.doctor.device_check import CHECKS
@@ -188,6 +189,7 @@ def _manifests(
         resume = str(FOLDER_OR_URL.convert(resume, None, None))
     loaded, name = load_named(config, None if resume is None else location(resume), flags, length_finder("job"))
 
+    from elastic_train.observe.terminal import printable
     from elastic_train.orchestrator.scheduler.kubernetes.manifests import manifest_notes, manifests, write
     from elastic_train.orchestrator.scheduler.kubernetes.objects import to_yaml
 
@@ -201,8 +203,8 @@ def _manifests(
         monitoring_namespace=monitoring_namespace,
         with_namespace=not existing_namespace,
     )
-    for note in (*loaded.notes, *manifest_notes(loaded.config, loaded.code)):
-        click.echo(f"note: {note}", err=True)
+    for line in note_lines((*loaded.notes, *manifest_notes(loaded.config, loaded.code))):
+        click.echo(printable(line), err=True)
     if out is None:
         click.echo(to_yaml(objects), nl=False)
         return 0

@@ -20,6 +20,7 @@ from elastic_train.cli.path_arguments import CONFIG, FOLDER, FOLDER_OR_URL, exam
 from elastic_train.cli.repeated_flags import override_notes
 from elastic_train.cli.suggestions import PROGRAM, command_line
 from elastic_train.config import EnvironmentProblem, Loaded, RunConfig, load_config
+from elastic_train.config.errors import note_lines
 from elastic_train.config.length import STEPS, FindLength
 from elastic_train.config.live import CHANGING_KEYS, ConfigHistory
 from elastic_train.config.outer_settings import MERGE_ALPHA, OPEN_KEYS
@@ -387,8 +388,8 @@ def _show_plan(loaded: Loaded, run_dir: Path | None, resume: Location | None, sa
     notes += filter(None, [credentials_note(config)])
     for line in plan_lines(config, requests_of(config), on_cpu=suits_this_cpu(config)):
         click.echo(line)
-    for note in notes:
-        click.echo(printable(f"note: {note}"))
+    for line in note_lines(notes):
+        click.echo(printable(line))
     if samples:
         from elastic_train.data.shown_samples import sample_lines
 

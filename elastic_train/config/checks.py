@@ -253,6 +253,15 @@ def late_fault_notes(config: RunConfig) -> Iterator[str]:
             yield f'faults.at: "{text}" comes after the end of the run, and will not happen: {steps}'
 
 
+def no_room_notes(config: RunConfig, replicas: int) -> Iterator[str]:
+    """Yield a note if a run of that many replicas cannot train on without one of them."""
+    if 1 < replicas == config.lighthouse.min_replicas:
+        yield (
+            f"{setting_text(config, 'lighthouse.min_replicas')} leaves no room for a failure: all {replicas} replicas "
+            "wait while one is down. With a lower value the others train on"
+        )
+
+
 def _is_address(address: str) -> bool:
     try:
         parts = urlsplit(address)

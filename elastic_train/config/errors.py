@@ -1,9 +1,12 @@
-"""The exceptions that become a message and exit code 2, and suggestions for misspelled names."""
+"""The exceptions that become a message and exit code 2, the mark of a warning, and suggestions for misspelled names."""
 
 from __future__ import annotations
 
 import difflib
 from collections.abc import Iterable
+
+WARNING = "warning: "
+"""Begins a note on something that will probably spoil the run. It is no error, because it may be meant."""
 
 # Below this similarity a suggestion confuses more than it helps.
 _MIN_SIMILARITY = 0.6
@@ -19,6 +22,12 @@ class ConfigError(Exception):
 
 class EnvironmentProblem(Exception):
     """The machine or its environment lacks something that the config needs."""
+
+
+def note_lines(notes: Iterable[str]) -> list[str]:
+    """Return the notes as a command prints them, with the warnings last."""
+    lines = (note if note.startswith(WARNING) else f"note: {note}" for note in notes)
+    return sorted(lines, key=lambda line: line.startswith(WARNING))
 
 
 def nearest(word: str, known: Iterable[str]) -> str | None:

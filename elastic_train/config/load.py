@@ -19,7 +19,7 @@ from pydantic import ValidationError
 
 from elastic_train.config import toml_text
 from elastic_train.config.accelerator_limits import accelerator_problem
-from elastic_train.config.checks import check, late_fault_notes
+from elastic_train.config.checks import check, late_fault_notes, no_room_notes
 from elastic_train.config.defaults import adapted, ignored
 from elastic_train.config.errors import ConfigError, nearest
 from elastic_train.config.key_conditions import UNSUPPORTED
@@ -168,6 +168,7 @@ def load_config(
         *notes_on_keys(config),
         *(source_notes(config) if has_steps else ()),
         *(optimizer_notes(config) if has_steps else ()),
+        *no_room_notes(config, config.orchestrator.replicas),
         *slurm_notes(config),
         *almost_url_notes(config),
         *(late_fault_notes(config) if has_steps else ()),

@@ -146,7 +146,7 @@ def is_same_value(config: RunConfig, key: str, stored: object) -> bool:
 
 def _resolve_path(key: str, written: str, scheduler: str) -> str:
     rule = _RULES[key]
-    is_name = key.endswith(".dataset") and (written == "stdlib" or written.lower() in _TORCHTITAN_DATASETS)
+    is_name = key.endswith(".dataset") and is_dataset_name(written)
     if not written or written == keys()[key].default or is_name:
         return written
     # The search for a dataset explains a URL of the hub.
@@ -186,6 +186,11 @@ def parse_data_url(url: str, key: str) -> StorePath:
     if "*" in url:
         raise ValueError(f"is a pattern: set it to the folder, and {key.rpartition('.')[2]}_files to the pattern")
     return location
+
+
+def is_dataset_name(dataset: str) -> bool:
+    """Return whether a dataset is the embedded one or one of torchtitan's, even if a file has that name."""
+    return dataset == "stdlib" or dataset.lower() in _TORCHTITAN_DATASETS
 
 
 def names_data(path: str) -> bool:

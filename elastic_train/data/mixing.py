@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 from itertools import accumulate, pairwise
 
 from elastic_train.config import RunConfig
+from elastic_train.config.errors import WARNING
 from elastic_train.config.mixture import source_names, training_sources
 from elastic_train.data.sources import Source
 
@@ -19,7 +20,9 @@ _BY_READER = 0x4D82B446159F360F
 _MODULUS = 1 << 64
 
 _REPEATS = 1.02
-"""Sizes are estimates, so a run of about one epoch gets no warning."""
+"""Sizes are estimates, so a run of about one epoch gets no remark."""
+_MEMORIZES = 40
+"""Epochs beyond which a model only learns its data by heart. It is a judgement."""
 
 
 def shares_at(sources: Sequence[Source], step: int) -> tuple[float, ...]:
@@ -79,6 +82,8 @@ def epochs_note(name: str, tokens: float, epoch_tokens: int | None, before: int)
     epochs = (before + tokens) / epoch_tokens
     so_far = f", {_figure(before / epoch_tokens)} of them before this resume" if before else ""
     plan = f"the run makes {epochs_text(epochs)} of {name} (about {count_text(epoch_tokens)} tokens){so_far}"
+    if epochs > _MEMORIZES:
+        return f"{WARNING}{plan}, so it repeats that data until the model memorizes it: add data, or train fewer steps"
     return plan + ", so it repeats that data" * (epochs > _REPEATS)
 
 

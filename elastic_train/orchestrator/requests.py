@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from elastic_train.config import ConfigError, EnvironmentProblem
+from elastic_train.config.checks import no_room_notes
 from elastic_train.config.derived import learning_rate, tokens_of_step
 from elastic_train.config.engines import engines_text
 from elastic_train.config.length import EPOCHS, STEPS
@@ -189,6 +190,7 @@ class Requests:
         config, step = self._run.changes.wanted, self._run_state.inner_step
         if replicas == size:
             return
+        yield from no_room_notes(config, replicas)
         if (shards := self._shards()) is None:
             training, first = config.training, self._run.config.orchestrator.replicas
             passes = tokens_of_step(self._run.config) // (

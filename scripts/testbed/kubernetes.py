@@ -163,7 +163,7 @@ class KubernetesTestbed:
         # The image is empty: this machine's programs appear at their own paths.
         modes = dict.fromkeys(sorted(_code_folders()), ":ro") | dict.fromkeys((cache, self.runs), "")
         volumes = [
-            f"{self._claim(namespace, folder) if restricted else folder}:{folder}{mode}"
+            f"{self.claim(namespace, folder) if restricted else folder}:{folder}{mode}"
             for folder, mode in modes.items()
         ]
         flags = {
@@ -186,7 +186,7 @@ class KubernetesTestbed:
         command = (sys.executable, "-m", "elastic_train", "manifests", config, *testbed_flags, *flags)
         return self.kubectl("apply", "--filename=-", text=run(*command))
 
-    def _claim(self, namespace: str, folder: Path) -> str:
+    def claim(self, namespace: str, folder: Path) -> str:
         """Offer a folder of this machine as a PersistentVolumeClaim, and return its name."""
         name = f"{namespace}-{hashlib.sha256(os.fsencode(folder)).hexdigest()[:8]}"
         both, size = {"accessModes": ["ReadWriteMany"], "storageClassName": ""}, {"storage": "1Gi"}
@@ -202,6 +202,25 @@ class KubernetesTestbed:
             },
         )
         return name
+
+    @contextlib.contextmanager
+    def gpu_nodes(self, count: int) -> Iterator[None]:
+        """Add nodes of 8 GPUs for the block. They exist only for the scheduler, which binds pods to them.
+
+        They have no kubelet, so their pods never start, and after most of a minute they count as unreachable.
+        """
+        amounts = {"cpu": "96", "memory": "2000Gi", "nvidia.com/gpu": "8", "pods": "110"}
+        status = {"capacity": amounts, "allocatable": amounts, "conditions": [{"type": "Ready", "status": "True"}]}
+        nodes = [
+            {"apiVersion": "v1", "kind": "Node", "metadata": {"name": name, "labels": labels}, "status": status}
+            for name in (f"g{number}" for number in range(1, count + 1))
+            for labels in [{"kubernetes.io/hostname": name, "testbed": "gpu"}]
+        ]
+        self.kubectl("create", "--filename=-", text=json.dumps({"apiVersion": "v1", "kind": "List", "items": nodes}))
+        try:
+            yield
+        finally:
+            self.kubectl("delete", "--raw=/api/v1/nodes?labelSelector=testbed%3Dgpu")
 
     def _check_machine(self) -> None:
         if os.geteuid() != 0:

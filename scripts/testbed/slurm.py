@@ -75,6 +75,13 @@ PartitionName=main Nodes=ALL Default=YES MaxTime=INFINITE State=UP PriorityTier=
 PartitionName=urgent Nodes=ALL MaxTime=INFINITE State=UP PriorityTier=2
 """
 _NODE = "NodeName={name} NodeHostname={name} NodeAddr={host} Port=6818 CPUs=2 RealMemory=8000 Gres=gpu:1 State=UNKNOWN"
+_GPU_NODES = """\
+SuspendProgram=/bin/true
+ResumeProgram=/bin/true
+SuspendTime=3600
+ResumeTimeout=3600
+NodeName=g[1-{count}] NodeAddr={address}.[101-{last}] CPUs=96 RealMemory=2000000 Gres=gpu:8 Weight=10 State=CLOUD"""
+"""SLURM gives jobs these nodes, and then waits for them to boot. Their weight keeps small jobs on the real ones."""
 
 
 class TestbedFailed(RuntimeError):
@@ -86,12 +93,14 @@ class TestbedFailed(RuntimeError):
 class SlurmTestbed:
     """One testbed, in its folder."""
 
-    def __init__(self, directory: Path, programs: Path | None = None) -> None:
+    def __init__(self, directory: Path, programs: Path | None = None, *, gpu_nodes: int = 0) -> None:
         """
         Args:
             directory: an absolute path, short enough for a socket in it (60 characters or so).
             programs: a folder whose ``usr`` has another SLURM than the machine's, from ``slurm_programs``.
+            gpu_nodes: further nodes of 8 GPUs, which exist only for the scheduler and run nothing.
         """
+        self._gpu_nodes = gpu_nodes
         self._programs = programs
         self.directory = directory
         self.conf = directory / "slurm.conf"
@@ -220,6 +229,8 @@ class SlurmTestbed:
         for node, host in hosts.items():
             _make_node(number, node, host)
         nodes = "\n".join(_NODE.format(name=name, host=host) for name, host in hosts.items())
+        if count := self._gpu_nodes:
+            nodes += "\n" + _GPU_NODES.format(count=count, address=address, last=100 + count)
         conf = _CONF.format(number=number, machine=machine, address=address, directory=self.directory, nodes=nodes)
         if self._programs:
             conf += f"PluginDir={next(self._programs.glob('usr/lib/*/slurm-wlm'))}\n"

@@ -5,12 +5,14 @@ import os
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from elastic_train.config import EnvironmentProblem
+from elastic_train.config import EnvironmentProblem, load_config
 from elastic_train.config.scheduler.kubernetes_schema import KubernetesConfig
+from elastic_train.orchestrator.scheduler import make_queue, worker_command
 from elastic_train.orchestrator.scheduler.kubernetes.queue import POD_NAME_VARIABLE, POD_UID_VARIABLE, KubernetesQueue
 from elastic_train.orchestrator.scheduler.queue import JobLook, JobPhase, JobRefused, JobRequest, QueueUnreachable
 from scripts.testbed.kubernetes import KubernetesTestbed, kubernetes_cluster
@@ -22,7 +24,12 @@ from scripts.testbed.namespaces import enter
 pytestmark = pytest.mark.filterwarnings("ignore::urllib3.exceptions.InsecureRequestWarning")
 
 SLEEP = ("/busybox", "sleep", "1000")
-RIGHTS = {"pods": ("create", "list", "deletecollection"), "secrets": ("create", "patch", "deletecollection")}
+RIGHTS = {"pods": ("create", "list", "delete"), "secrets": ("create", "delete")}
+RELEASED_RIGHTS = {
+    "pods": ("create", "list", "deletecollection"),
+    "secrets": ("create", "patch", "delete", "deletecollection"),
+}
+GPU_NODES = 32
 
 
 @contextmanager
@@ -123,14 +130,12 @@ def test_a_full_quota_is_a_reason_to_wait(cluster, namespace, make):
 
 
 def test_the_check_names_each_missing_right(cluster, namespace, make, tmp_path):
-    def add_user(name: str, without: tuple[str, str] | None) -> KubernetesQueue:
+    def add_user(name: str, without: tuple[str, str] | None, rights=RIGHTS) -> KubernetesQueue:
         rbac, metadata = "rbac.authorization.k8s.io", {"name": name, "namespace": namespace}
         rules = [
             {"apiGroups": [""], "resources": [resource], "verbs": [v for v in verbs if (resource, v) != without]}
-            for resource, verbs in RIGHTS.items()
+            for resource, verbs in rights.items()
         ]
-        # The testbed enforces the permissions of owner references.
-        rules.append({"apiGroups": [""], "resources": ["secrets"], "verbs": ["delete"]})
         role = {"apiGroup": rbac, "kind": "Role", "name": name}
         binding = {"roleRef": role, "subjects": [{"kind": "ServiceAccount", **metadata}]}
         cluster.apply(
@@ -147,15 +152,69 @@ def test_the_check_names_each_missing_right(cluster, namespace, make, tmp_path):
         for resource, verbs in RIGHTS.items()
         for verb in verbs
     }
+    released = add_user("released", None, RELEASED_RIGHTS)
     authorized = add_user("whole", None)
     wait_for(lambda: not refusal(authorized), "all rights do not suffice", 30)
     for (resource, verb), queue in users.items():
         assert f'cannot {verb} resource "{resource}"' in refusal(queue)
     assert not remaining_objects(cluster, namespace)
     job = authorized.submit(job_request("job"))
-    with pytest.raises(JobRefused, match="cannot deletecollection"):
-        users["pods", "deletecollection"].cancel(job)
+    with pytest.raises(JobRefused, match='cannot delete resource "pods"'):
+        users["pods", "delete"].cancel(job)
     wait_for(lambda: not remaining_objects(cluster, namespace), "the pod does not go with its Secret", 60)
+    released.check()
+    released.cancel(released.submit(job_request("of-release")))
+    wait_for(lambda: not remaining_objects(cluster, namespace), "the Role of a release cannot cancel", 60)
+
+
+@pytest.mark.usefixtures("in_tmp_path")
+@pytest.mark.parametrize(
+    ("flags", "replicas"),
+    [("--gpus 32 --replicas 8", 8), pytest.param("--nodes 32", 32, marks=pytest.mark.extended)],
+)
+def test_the_objects_that_init_writes_for_8b_get_32_nodes_of_8_gpus_with_the_roles_rights(
+    cluster, namespace, call, monkeypatch, flags, replicas
+):
+    place = ("--image", IMAGE, "--namespace", namespace, "--volume", f"{cluster.claim(namespace, cluster.runs)}:/runs")
+    assert call("init", "--scheduler", "kubernetes", "--size", "8B", *flags.split(), *place)[0] == 0
+    code, manifests, err = call("manifests", "my_run.toml", "--existing_namespace")
+    assert (code, "warning" in err) == (0, False), err
+
+    def pods(component: str) -> list[dict]:
+        return cluster.get("-n", namespace, "pods", f"--selector=app.kubernetes.io/component={component}")["items"]
+
+    with cluster.gpu_nodes(GPU_NODES), in_network_of(cluster):
+        cluster.kubectl("apply", "--filename=-", text=manifests)
+        # The controller's pod cannot start, so this thread makes its requests, with its config and its account.
+        wait_for(lambda: pods("controller"), "the Job has no pod", 60)
+        controller = pods("controller")[0]
+        (config_map,) = cluster.get("-n", namespace, "configmaps", "--selector=app.kubernetes.io/instance")["items"]
+        Path("run.toml").write_text(config_map["data"]["run.toml"], encoding="utf-8")
+        token = cluster.kubectl("create", "token", "-n", namespace, controller["spec"]["serviceAccountName"])
+        Path("kubeconfig").write_text(kubeconfig(token.strip()), encoding="utf-8")
+        monkeypatch.setenv(POD_NAME_VARIABLE, controller["metadata"]["name"])
+        monkeypatch.setenv(POD_UID_VARIABLE, controller["metadata"]["uid"])
+        config = load_config(Path("run.toml"), {"scheduler.kubernetes.kubeconfig": "kubeconfig"}, {}).config
+        queue = make_queue(config, Path("run/logs/hosts"))
+        queue.check()
+        requests = (
+            worker_command.job_request(config, queue, name=f"replica-{number}", call="controller:1", token="t")
+            for number in range(replicas)
+        )
+        jobs = [queue.submit(request) for request in requests]
+
+        wait_for(lambda: len({node for job in jobs for node in queue.look(job).hosts}) == GPU_NODES, "pods wait", 60)
+        workers = pods("worker")
+        assert {pod["status"]["qosClass"] for pod in (controller, *workers)} == {"Guaranteed"}
+        assert [pod["spec"]["containers"][0]["resources"]["limits"]["nvidia.com/gpu"] for pod in workers] == [
+            "8"
+        ] * GPU_NODES
+        queue.cancel(jobs[0])
+        assert queue.look(jobs[0]).phase is JobPhase.ENDED
+        assert f"secret/{jobs[0]}" not in remaining_objects(cluster, namespace)
+        # A pod on such a node never confirms its end.
+        cluster.kubectl("delete", "-n", namespace, "jobs", "--all", "--wait=false")
+        cluster.kubectl("delete", f"--raw=/api/v1/namespaces/{namespace}/pods?gracePeriodSeconds=0")
 
 
 def test_the_check_finds_what_only_the_server_knows(cluster, namespace, make):

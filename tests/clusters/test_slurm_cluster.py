@@ -43,6 +43,7 @@ from tests.support.whole_runs import LEISURELY, LOGS_SAMPLES, inject, wait_for_j
 
 GUIDE = "llama3-on-slurm.md"
 END_S = 300
+GPU_NODES = 32
 SLURM_S = 120
 """For what SLURM does by itself, such as to find out that a node is down."""
 WAITS = ("sh", "-c", "echo $SLURM_NODEID $SLURMD_NODENAME $TOKEN; exec sleep 600")
@@ -79,11 +80,12 @@ on_newer = pytest.mark.parametrize("slurm", ["newer"], indirect=True)
 @pytest.fixture
 def slurm(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[SlurmTestbed]:
     """A cluster with nothing on it; at the end no process may be left on its nodes but what SLURM is made of."""
+    kind = getattr(request, "param", "")
     with skipped_if_missing():
-        programs = slurm_programs.newer_slurm() if getattr(request, "param", "") == "newer" else None
+        programs = slurm_programs.newer_slurm() if kind == "newer" else None
     # Not below pytest's own folder, whose name is too long for a socket.
     folder = Path(tempfile.mkdtemp(prefix="slurm-"))
-    testbed = SlurmTestbed(folder, programs)
+    testbed = SlurmTestbed(folder, programs, gpu_nodes=GPU_NODES if kind == "large" else 0)
     try:
         with skipped_if_missing():
             testbed.up()
@@ -267,6 +269,32 @@ while not (log.exists() and wanted in [tuple(map(event.get, keys)) for event in 
     assert [event["replica"] for event in named(events, "heal_finished", "run_restored")] == [1]
     assert f"the model of step {events[-1]['inner_step']}," in outputs[-1]
     assert "\ndef main(" in outputs[-1]
+
+
+@pytest.mark.usefixtures("in_tmp_path")
+@pytest.mark.parametrize("slurm", ["large"], indirect=True)
+@pytest.mark.parametrize(
+    ("flags", "replicas"),
+    [("--gpus 32 --replicas 8", 8), pytest.param("--nodes 32", 32, marks=pytest.mark.extended)],
+)
+def test_the_jobs_that_init_writes_for_8b_get_32_nodes_of_8_gpus(slurm: SlurmTestbed, call, flags, replicas) -> None:
+    code, out, err = call("init", "--scheduler", "slurm", "--size", "8B", *flags.split())
+    assert code == 0, err
+    code, _, err = call(*shlex.split(out.splitlines()[-1].partition("elastic-train")[2]))
+    assert code == 0, err
+
+    def jobs(name: str) -> list[list[str]]:
+        fields = "--Format=Name:99,NumNodes,TimeLimit,tres-per-node,NodeList:99"
+        listed = slurm.slurm("squeue", "--noheader", "--states=CONFIGURING,RUNNING", fields).splitlines()
+        return [line.split()[1:] for line in listed if line.startswith(name)]
+
+    wait_until(lambda: len(jobs("replica-")) == replicas, within_s=SLURM_S)
+    ((_, controllers_limit, _, node),) = jobs("elastic-train-")
+    assert (controllers_limit, node in NODES) == ("7-00:00:00", True)
+    granted = {(int(nodes), limit, gpus.rpartition(":")[2]) for nodes, limit, gpus, _ in jobs("replica-")}
+    assert granted == {(GPU_NODES // replicas, "2-00:00:00", "8")}
+    nodes = slurm.slurm("scontrol", "show", "hostnames", ",".join(job[-1] for job in jobs("replica-")))
+    assert len(set(nodes.split()) - set(NODES)) == GPU_NODES
 
 
 def job_of(slurm: SlurmTestbed, replica: int) -> str:

@@ -3,6 +3,7 @@
 - ``schema``: the keys of [scheduler]
 - ``checks``: their checks
 - ``host_list``: parses and expands ``scheduler.hosts``
+- ``mounts``: which paths a pod, a container or a cloud machine is given
 - ``slurm_schema``: the keys of [scheduler.slurm]
 - ``slurm_checks``: their checks
 - ``kubernetes_schema``: the keys of [scheduler.kubernetes]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from dataclasses import dataclass
 from fractions import Fraction
@@ -46,6 +47,13 @@ class Volume:
 def is_quantity(text: str) -> bool:
     """Return whether the text is a Kubernetes quantity, such as 8, 500m or 64Gi."""
     return re.fullmatch(_QUANTITY, text) is not None
+
+
+def amount(quantity: str) -> float:
+    """Return the number that a valid quantity stands for."""
+    unit = quantity.lstrip("0123456789.")
+    power = -1 if unit == "m" else " KMGTPE".index(unit[:1].upper())
+    return float(quantity.removesuffix(unit)) * math.pow(1024 if unit.endswith("i") else 1000, power)
 
 
 def is_object_name(text: str) -> bool:

@@ -77,6 +77,16 @@ def parse_template(text: str) -> dict[str, Any]:
     return {"metadata": kept, "spec": spec}
 
 
+def worker_of(settings: KubernetesConfig) -> dict[str, Any]:
+    """Return what the template says of the workers' container. A wrong template is refused where pods are built."""
+    try:
+        text = with_template_inside(settings).pod_template_text
+    except ConfigError:
+        return {}
+    containers = parse_template(text)["spec"].get("containers", ()) if text else ()
+    return next((container for container in containers if container["name"] == WORKER), {})
+
+
 def _read(file: Path) -> str:
     if file.exists() and not file.is_file():
         raise ValueError("is not a file")

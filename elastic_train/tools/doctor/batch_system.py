@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from elastic_train.clock import Clock
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.accelerator_limits import shared_torch_note
+from elastic_train.config.errors import WARNING
 from elastic_train.futures import in_daemon_thread
 from elastic_train.orchestrator.remote_shell import RemoteShell
 from elastic_train.orchestrator.scheduler import check_scheduler
@@ -24,6 +25,7 @@ from elastic_train.orchestrator.scheduler.worker_command import (
 from elastic_train.release import code_digest
 from elastic_train.tools.doctor.finding import Finding, error, ok, warning
 from elastic_train.tools.doctor.probe import NoAnswer, run_program
+from elastic_train.tools.planning.job_notes import job_notes
 from elastic_train.tools.planning.job_requests import dry_run_job
 
 _COMMANDS = {
@@ -68,6 +70,7 @@ def judge_scheduler(config: RunConfig | None, which: Callable[[str], str | None]
         return
     kind = config.scheduler.kind
     yield from map(warning, filter(None, [unset_variables_note(config), shared_torch_note(config)]))
+    yield from (warning(note.removeprefix(WARNING)) for note in job_notes(config))
     try:
         check_scheduler(config)
     except EnvironmentProblem as refusal:

@@ -7,4 +7,5 @@
 - ``averaging``: the time of a step with DiLoCo and with averaged gradients, and the choice
 - ``phases``: a config with only one of the two
 - ``job_requests``: the commands or job scripts for the scheduler
+- ``job_notes``: the cores and memory that a job must ask for; notes on jobs that lack them, or a mount
 """

@@ -67,10 +67,11 @@ def input_notes(config: RunConfig, resumed: Resumed | None = None) -> list[str]:
         notes.append(_unless_present(config.model.hf_assets_path, problem))
         return notes
     notes += [note for source in sources.values() for note in check_tokens(config, source)]
-    return notes + (_epochs_notes(config, training, resumed) if len(training) == len(training_sources(config)) else [])
+    return notes + (epochs_notes(config, training, resumed) if len(training) == len(training_sources(config)) else [])
 
 
-def _epochs_notes(config: RunConfig, training: Sequence[Source], resumed: Resumed | None) -> list[str]:
+def epochs_notes(config: RunConfig, training: Sequence[Source], resumed: Resumed | None = None) -> list[str]:
+    """Say how often the run reads each of its checked training sources."""
     # The imports take a quarter of a second.
     from elastic_train.data.size_estimate import estimated_sizes
 

@@ -89,7 +89,7 @@ def _model(config: RunConfig) -> str:
 def _layout(config: RunConfig, share: Share) -> Iterator[str]:
     replicas, procs = config.orchestrator.replicas, config.orchestrator.procs_per_replica
     hosts = config.orchestrator.hosts_per_replica
-    yield f"{_count(replicas, 'replica')} of {_count(procs, 'rank')}: {replicas * procs} processes"
+    yield f"{counted(replicas, 'replica')} of {counted(procs, 'rank')}: {replicas * procs} processes"
     per_host = config.replicas_per_host
     match config.scheduler.kind:
         case "local":
@@ -97,9 +97,9 @@ def _layout(config: RunConfig, share: Share) -> Iterator[str]:
         case "process":
             yield f"  {replicas * hosts} hosts, each a process of this machine"
         case "ssh":
-            yield f"  on {len(config.scheduler.hosts)} hosts by ssh, at most {_count(per_host, 'replica')} on each"
+            yield f"  on {len(config.scheduler.hosts)} hosts by ssh, at most {counted(per_host, 'replica')} on each"
         case kind:
-            yield f"  {_count(replicas, 'job')} from {kind}, one for each replica, of {_count(hosts, 'host')}"
+            yield f"  {counted(replicas, 'job')} from {kind}, one for each replica, of {counted(hosts, 'host')}"
     parallelism = config.parallelism
     degrees = {
         "FSDP": config.data_parallel_shard_degree,
@@ -113,7 +113,7 @@ def _layout(config: RunConfig, share: Share) -> Iterator[str]:
     yield f"  a replica's ranks: {' x '.join(used) or 'one, with the whole model'}{spread}"
     if (expert := parallelism.expert_parallel_degree) > 1:
         yield f"  expert parallel {expert}: each has {shape_of(config.model).experts // expert} of a layer's experts"
-    yield f"  the fullest rank has {share.numel:,} parameters, of {_count(share.layers, 'layer')}"
+    yield f"  the fullest rank has {share.numel:,} parameters, of {counted(share.layers, 'layer')}"
 
 
 def _training(config: RunConfig) -> Iterator[str]:
@@ -129,8 +129,8 @@ def _training(config: RunConfig) -> Iterator[str]:
         yield f"  the replicas average their gradients up to step {schedule.gradient_steps:,}, then change to DiLoCo"
     part = "" if schedule.fragments == 1 else f", each time 1/{schedule.fragments} of the model"
     yield (
-        f"  the replicas sync every {_count(schedule.interval, 'step')}{part}: {schedule.interval * of_step:,} tokens; "
-        f"{_count(schedule.outer_steps - schedule.gradient_steps, 'sync')} in all"
+        f"  the replicas sync every {counted(schedule.interval, 'step')}{part}: {schedule.interval * of_step:,} "
+        f"tokens; {counted(schedule.outer_steps - schedule.gradient_steps, 'sync')} in all"
     )
 
 
@@ -179,7 +179,7 @@ def _traffic(config: RunConfig, share: Share, on_cpu: bool) -> Iterator[str]:
         yield f"a restarted replica fetches {messages.size(traffic.state_replica)} from the others, which keep training"
         yield _transfer_line(traffic.state_host)
         if traits.averages_gradients:
-            steps = _count(pieces_of(config, share), "step")
+            steps = counted(pieces_of(config, share), "step")
             yield f"  it trains after {steps} at the earliest, as it fetches one part of the state in each step"
         elif not config.scheduler.is_on_this_machine:
             yield from _late_state(config, traffic.state_host)
@@ -222,10 +222,11 @@ def _by_cores(time_s: Callable[[int], float]) -> str:
     times = {cores: messages.seconds(time_s(cores)) for cores in _CORES}
     if len(set(times.values())) == 1:
         return times[CORES]
-    return ", ".join(f"{time} with {_count(cores, 'core')}" for cores, time in times.items())
+    return ", ".join(f"{time} with {counted(cores, 'core')}" for cores, time in times.items())
 
 
-def _count(number: int, noun: str) -> str:
+def counted(number: int, noun: str) -> str:
+    """Return "1 node", "2 nodes" and so on."""
     return f"{number} {noun}" if number == 1 else f"{number:,} {noun}s"
 
 

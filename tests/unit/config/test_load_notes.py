@@ -32,6 +32,13 @@ def test_a_holdout_alone_refuses_no_key_of_evaluations(key, text, default):
         load_config(DEBUG, {key: text, "validation.enable": "true"}, {})
 
 
+@pytest.mark.parametrize(("replicas", "fewest", "notes"), [(4, 4, 1), (4, 3, 0), (1, 1, 0)])
+def test_a_quorum_that_needs_all_replicas_is_a_note(replicas, fewest, notes):
+    loaded = load_config(CLUSTER, {"orchestrator.replicas": str(replicas), "lighthouse.min_replicas": str(fewest)}, {})
+
+    assert sum("leaves no room for a failure" in note for note in loaded.notes) == notes
+
+
 def test_a_fault_after_the_end_is_a_note():
     notes = load_config(DEBUG, {"faults.at": '["0.0@40:kill", "0.0@50:kill"]'}, {}).notes
 

@@ -123,6 +123,15 @@ def test_scale_goes_up_to_its_limits(tmp_path: Path, settings, limit: int, beyon
     play(scenario)
 
 
+@pytest.mark.parametrize(("replicas", "is_noted"), [(2, True), (4, False)])
+def test_scale_to_the_smallest_quorum_says_that_a_failure_stops_training(tmp_path: Path, replicas, is_noted) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path, "abc", {"lighthouse.min_replicas": 2, "orchestrator.replicas": 3}) as scene:
+            assert ("leaves no room for a failure" in (await scene.scale(replicas))["text"]) == is_noted
+
+    play(scenario)
+
+
 def test_the_source_with_the_fewest_shards_limits_the_replicas(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with LiveScene(tmp_path, "ab") as scene:

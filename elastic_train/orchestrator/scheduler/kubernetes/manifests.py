@@ -18,9 +18,11 @@ from pathlib import Path, PurePosixPath
 from elastic_train.config import RunConfig
 from elastic_train.config.derived import save_s
 from elastic_train.config.errors import ConfigError
+from elastic_train.config.keys import setting_text
 from elastic_train.config.path_keys import store_schemes
-from elastic_train.config.scheduler.kubernetes_forms import label, volume
+from elastic_train.config.scheduler.kubernetes_forms import label
 from elastic_train.config.scheduler.kubernetes_template import with_template_inside
+from elastic_train.config.scheduler.mounts import is_mounted
 from elastic_train.orchestrator.resume import refuse_step_without_run, toml_without
 from elastic_train.orchestrator.scheduler.kubernetes import objects
 from elastic_train.orchestrator.scheduler.kubernetes.objects import Object, to_yaml
@@ -88,7 +90,7 @@ def manifests(
         )
     if resume is None:
         refuse_step_without_run(config)
-    elif not (is_url(resume) or _is_on_volume(config, resume)):
+    elif not (is_url(resume) or is_mounted(config, resume)):
         raise ConfigError(
             f"--resume {resume!r} is on none of scheduler.kubernetes.volumes: give the absolute path that the pods see"
         )
@@ -147,11 +149,10 @@ def manifest_notes(config: RunConfig, code: bytes = b"") -> list[str]:
             f"your modules have more than {_MOST_CODE >> 10} KiB as a zip file, which is too much for the ConfigMap: "
             "install them in the image"
         )
-    restart_note = "a controller that is evicted starts again from step 0"
-    is_on_volume, is_on_store = _is_on_volume(config, config.job.dump_folder), is_url(config.checkpoint.folder)
-    if not is_on_volume:
-        lost = "logs are lost with the pods" if is_on_store else f"results are lost with the pods, and {restart_note}"
-        notes.append(f'job.dump_folder = "{config.job.dump_folder}" is on none of scheduler.kubernetes.volumes: {lost}')
+    is_on_volume, is_on_store = is_mounted(config, config.job.dump_folder), is_url(config.checkpoint.folder)
+    if is_on_store and not is_on_volume:
+        folder = setting_text(config, "job.dump_folder")
+        notes.append(f"{folder} is on none of scheduler.kubernetes.volumes: logs are lost with the pods")
     if (is_on_volume or is_on_store) and not config.checkpoint.enable:
         notes.append("checkpoint.enable = false: if all replicas die at once, the training is lost")
     if not config.scheduler.kubernetes.environment_from:
@@ -168,11 +169,6 @@ def manifest_notes(config: RunConfig, code: bytes = b"") -> list[str]:
     return notes
 
 
-def _is_on_volume(config: RunConfig, path: str) -> bool:
-    mounts = (volume(entry).path for entry in config.scheduler.kubernetes.volumes)
-    return any(PurePosixPath(os.path.normpath(path)).is_relative_to(mount) for mount in mounts)
-
-
 def _object_name(name: str) -> str:
     """Return the name of a run's objects. A hash keeps names apart that lose letters on the way."""
     full_name = f"{objects.APP}-{objects.label_of(name).lower()}"
@@ -184,17 +180,18 @@ def _object_name(name: str) -> str:
 
 
 def rules(config: RunConfig) -> list[Object]:
-    """Return the minimal RBAC rules of the controller."""
-    pods = (
-        ["list"] if config.scheduler.kubernetes.provision == "monarchmesh" else ["create", "list", "deletecollection"]
-    )
+    """Return the minimal RBAC rules of the controller's pod.
+
+    It deletes objects one by one: a single request of the verb deletecollection could empty the namespace. Only a
+    mesh needs the right to patch Secrets, with which any of them can be read.
+    """
+    is_mesh = config.scheduler.kubernetes.provision == "monarchmesh"
     mesh = {"apiGroups": [objects.MESH_GROUP], "resources": [objects.MESH_PLURAL], "verbs": ["create", "get", "delete"]}
     return [
-        {"apiGroups": [""], "resources": ["pods"], "verbs": pods},
+        {"apiGroups": [""], "resources": ["pods"], "verbs": ["list"] if is_mesh else ["create", "list", "delete"]},
         {"apiGroups": [""], "resources": ["pods/log"], "verbs": ["get"]},
-        # With OwnerReferencesPermissionEnforcement, as on OpenShift, changing a Secret's owners needs "delete".
-        {"apiGroups": [""], "resources": ["secrets"], "verbs": ["create", "patch", "delete", "deletecollection"]},
-        *([mesh] if config.scheduler.kubernetes.provision == "monarchmesh" else []),
+        {"apiGroups": [""], "resources": ["secrets"], "verbs": ["create", "delete", *["patch"] * is_mesh]},
+        *[mesh] * is_mesh,
     ]
 
 

@@ -14,7 +14,7 @@ from elastic_train import cli
 from elastic_train.config import ConfigError, load_config
 from elastic_train.orchestrator.run_end import RunResult
 from elastic_train.orchestrator.scheduler.kubernetes.manifests import manifest_notes, manifests, rules, write
-from elastic_train.orchestrator.scheduler.kubernetes.queue import KubernetesQueue
+from elastic_train.orchestrator.scheduler.kubernetes.queue import POD_NAME_VARIABLE, POD_UID_VARIABLE, KubernetesQueue
 from elastic_train.orchestrator.scheduler.queue import JobRequest
 from tests.support.kube_api import SCHEMA, kube_api
 
@@ -109,7 +109,9 @@ def test_the_role_has_the_rights_that_are_used_and_no_others(file, tmp_path, pro
     with kube_api() as api:
         flags["scheduler.kubernetes.kubeconfig"] = str(api.kubeconfig(tmp_path / "kubeconfig"))
         config = load_config(file, flags, {}).config
-        queue = KubernetesQueue(config.scheduler.kubernetes, run="run", logs=tmp_path / "logs", environ={})
+        controller = api.put("pods", {"metadata": {"name": "controller"}, "spec": {}})
+        environ = {POD_NAME_VARIABLE: "controller", POD_UID_VARIABLE: controller["metadata"]["uid"]}
+        queue = KubernetesQueue(config.scheduler.kubernetes, run="run", logs=tmp_path / "logs", environ=environ)
         queue.check()
         request = JobRequest(name="replica-0-abc123-1", hosts=1, command=("python3",), environment={"TOKEN": "s3cret"})
         job = queue.submit(request)
@@ -120,8 +122,8 @@ def test_the_role_has_the_rights_that_are_used_and_no_others(file, tmp_path, pro
         queue.cancel(job)
         used = set(api.used)
     allowed = {(verb, resource) for rule in rules(config) for resource in rule["resources"] for verb in rule["verbs"]}
-    # The API server may check this right for the patch that sets a Secret's owners.
-    assert used | {("delete", "secrets")} == allowed
+    assert used == allowed
+    assert "deletecollection" not in dict(allowed)
 
 
 def test_the_command_prints_the_objects_or_writes_a_file_for_each(file, tmp_path, capsys):
@@ -247,7 +249,10 @@ def test_the_monitoring_namespace_reaches_the_dashboard_alone(file, changes, hos
     [
         ({"checkpoint.enable": "true"}, []),
         ({}, ["checkpoint.enable"]),
-        ({"checkpoint.enable": "true", "job.dump_folder": "/runs2"}, ["job.dump_folder"]),
+        (
+            {"checkpoint.enable": "true", "job.dump_folder": "/runs2", "checkpoint.folder": "s3://b/run"},
+            ["job.dump_folder"],
+        ),
     ],
 )
 def test_a_run_that_could_not_resume_gets_a_note(file, changes, keys):

@@ -1,0 +1,204 @@
+"""The jobs that init writes for a cluster."""
+
+import io
+from pathlib import Path
+
+import pytest
+import yaml
+
+from elastic_train.cli import init_command
+from elastic_train.config import RunConfig, load_config
+from elastic_train.config.keys import keys, value_of
+from elastic_train.config.scheduler.kubernetes_forms import amount
+from elastic_train.data.run_data import pin_data, readers_of
+from elastic_train.tools.planning.job_notes import job_notes
+from elastic_train.tools.planning.job_requests import requests_of
+from elastic_train.tools.planning.memory import needed_on_host
+from elastic_train.tools.planning.traffic import CORES
+from tests.support.paths import CONFIGS
+
+pytestmark = pytest.mark.usefixtures("in_tmp_path", "clean_monarch_environment")
+
+PODS = "kubernetes --image r/i:1 --namespace train --volume runs:/runs"
+EXAMPLES = [path for path in sorted(CONFIGS.glob("llama3_*.toml")) if "[scheduler]" in path.read_text(encoding="utf-8")]
+OF_THE_RECIPE = (
+    *("job.description", "metrics.", "model.hf_assets_path", "optimizer.", "lr_scheduler.", "training."),
+    *("activation_checkpoint.", "validation.freq", "checkpoint.interval", "diloco.sync_every", "diloco.outer_"),
+    # The run derives a longer one from recovery.first_step_hang_timeout_s.
+    "comm.init_timeout_seconds",
+)
+"""What an example may have of its own. All else is how a run is operated."""
+
+
+@pytest.fixture
+def init(call):
+    def init(flags: str) -> tuple[RunConfig, str]:
+        code, out, err = call("init", "--force", "--data", "/runs/data", "--scheduler", *flags.split())
+        assert code == 0, err
+        return load_config(Path("my_run.toml"), {}, {}).config, out
+
+    return init
+
+
+def warnings(out: str) -> list[str]:
+    return [line for line in out.splitlines() if line.startswith("warning: ")]
+
+
+@pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.stem)
+def test_init_and_the_examples_operate_a_run_alike(init, path):
+    example = load_config(path, {}, {}).config
+    scheduler, pods = example.scheduler, example.scheduler.kubernetes
+    flags = f"{scheduler.kind} --size {example.model.flavor} --averaging {example.diloco.averaging}"
+    flags += f" --nodes {example.orchestrator.replicas} --gpus_per_node {example.orchestrator.procs_per_replica}"
+    if scheduler.kind == "kubernetes":
+        flags += f" --image {pods.image} --namespace {pods.namespace} --volume {pods.volumes[0]}"
+        flags += f" --gpu_type amd.com/gpu --python {scheduler.python}"
+
+    written, _ = init(flags)
+
+    differing = {key for key in keys() if value_of(written, key) != value_of(example, key)}
+    # An example knows its nodes, so its pods may take more than the plan needs. The next line holds the least.
+    assert {key for key in differing if not key.startswith(OF_THE_RECIPE)} <= {"scheduler.kubernetes.resources"}
+    assert not list(job_notes(example))
+
+
+@pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.stem)
+def test_an_example_on_three_nodes_trains_on_after_a_failure(path):
+    loaded = load_config(path, {"orchestrator.replicas": "3"}, {})
+
+    assert loaded.config.lighthouse.min_replicas < 3
+    assert not [note for note in loaded.notes if "min_replicas" in note]
+
+
+@pytest.mark.parametrize(
+    ("flags", "replicas", "ranks", "nodes", "gpus_per_node"),
+    [
+        ("", 2, 8, 1, 8),
+        ("--gpus 4", 2, 4, 1, 4),
+        ("--gpus 32 --replicas 8", 8, 32, 4, 8),
+        ("--gpus 12", 2, 12, 2, 6),
+        ("--gpus 16 --gpus_per_node 16", 2, 16, 1, 16),
+        ("--gpus_per_node 4", 2, 4, 1, 4),
+        ("--nodes 32", 32, 8, 1, 8),
+        ("--nodes 32 --replicas 8", 8, 32, 4, 8),
+        ("--nodes 32 --gpus 16", 16, 16, 2, 8),
+        ("--nodes 32 --gpus 4", 32, 4, 1, 4),
+        ("--nodes 32 --gpus 8 --gpus_per_node 4", 16, 8, 2, 4),
+        ("--nodes 32 --gpus 8 --replicas 16", 16, 8, 2, 4),
+        ("--nodes 32 --gpus 4 --gpus_per_node 8", 64, 4, 1, 4),
+        ("--nodes 4 --gpus 0", 4, 1, 1, 0),
+        ("--nodes 4 --gpus 0 --replicas 2", 2, 2, 2, 0),
+    ],
+)
+def test_nodes_gpus_and_replicas_follow_from_each_other(init, flags, replicas, ranks, nodes, gpus_per_node):
+    config, _ = init(f"slurm --size 8B {flags}")
+
+    script = requests_of(config)[0].text.splitlines()
+    assert (config.orchestrator.replicas, config.orchestrator.procs_per_replica) == (replicas, ranks)
+    assert f"#SBATCH --nodes={nodes}" in script
+    assert config.scheduler.slurm.gpus_per_node == gpus_per_node
+    assert ("#SBATCH --exclusive" in script) == (replicas != 64)
+    assert f"#SBATCH --time={2 if '32' in flags else 1}-00:00:00" in script
+    assert not list(job_notes(config))
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [
+        "--nodes 30 --replicas 8",
+        "--nodes 3 --gpus 16",
+        "--nodes 1 --gpus 16",
+        "--nodes 1 --replicas 9",
+        "--nodes 8 --replicas 2 --gpus 2",
+        "--nodes 32 --gpus_per_node 8 --replicas 8 --gpus 8",
+        "--gpus_per_node 8 --gpus 12",
+        "--gpus_per_node 8 --gpus 0",
+    ],
+)
+def test_numbers_that_contradict_each_other_are_named(call, flags):
+    code, _, err = call("init", "--scheduler", "slurm", "--size", "8B", *flags.split())
+
+    assert (code, Path("my_run.toml").exists()) == (2, False)
+    assert f"{flags} do not fit together" in err
+
+
+@pytest.mark.parametrize(("hosts", "of_replica"), [("a,b", 1), ("n[1-4]", 2)])
+def test_a_replica_spans_hosts_by_ssh_only_if_there_are_enough(init, hosts, of_replica):
+    config, out = init(f"ssh --hosts {hosts} --gpus 16")
+
+    assert (config.orchestrator.procs_per_replica, config.orchestrator.hosts_per_replica) == (16, of_replica)
+    assert ("give --gpus_per_node" in out) == (of_replica > 1)
+
+
+@pytest.mark.parametrize("flags", ["--nodes 32", "--nodes 32 --replicas 8", "--nodes 32 --averaging gradients"])
+def test_pods_and_cloud_machines_ask_for_what_the_plan_needs(init, flags):
+    config, out = init(f"{PODS} --size 8B {flags}")
+    cloud = init(f"skypilot --size 8B {flags}")[0].scheduler.skypilot
+
+    _, *pods = yaml.safe_load_all(requests_of(config)[0].text)
+    needed, shared = needed_on_host(config, accelerated=True), amount(config.scheduler.kubernetes.shared_memory)
+    requests = pods[-1]["spec"]["containers"][0]["resources"]["requests"]
+    assert len(pods) * config.orchestrator.replicas == 32
+    assert (requests["nvidia.com/gpu"], requests["cpu"]) == ("8", str(8 * CORES))
+    assert (cloud.accelerators, cloud.cpus) == ("H100:8", f"{8 * CORES}+")
+    for asked in (amount(requests["memory"]) - shared, int(cloud.memory.removesuffix("+")) << 30):
+        assert needed < asked < 1.5 * needed
+    assert not warnings(out)
+
+
+@pytest.mark.parametrize(
+    ("flags", "ending"),
+    [
+        ("slurm", "submit my_run.toml"),
+        ("ssh --hosts a,b", "run my_run.toml"),
+        ("kubernetes --image i", "manifests my_run.toml --out manifests && kubectl apply -f manifests"),
+        (PODS, "manifests my_run.toml --existing_namespace --out manifests && kubectl apply -f manifests"),
+    ],
+)
+def test_the_last_line_is_the_manuals_command(init, flags, ending):
+    assert init(flags)[1].splitlines()[-1] == f"to train: elastic-train {ending}"
+
+
+@pytest.mark.parametrize(
+    ("flags", "expected"),
+    [
+        ("kubernetes --image i --volume runs:/runs", "--namespace"),
+        ("kubernetes --image i --namespace train --volume data:/data", 'training.dataset = "/runs/data" is on none'),
+        ("ssh --hosts a,b --gpus 16 --gpus_per_node 8", "the GPUs of 4 hosts"),
+        ("slurm --size 70B", "too much for one of 80 GB"),
+    ],
+)
+def test_a_job_that_would_fail_or_endanger_others_is_a_warning(init, flags, expected):
+    (warning,) = warnings(init(flags)[1])
+
+    assert expected in warning
+
+
+@pytest.mark.parametrize(("steps", "warns"), [(2, False), (10_000, True)])
+def test_very_many_epochs_are_a_warning_of_init_and_the_last_line_of_a_dry_run(call, steps, warns):
+    Path("a.txt").write_text("Some words. " * 1000, encoding="utf-8")
+
+    out = call("init", "--data", "a.txt", "--steps", steps)[1]
+    plan = call("run", "my_run.toml", "--dry_run")[1]
+
+    assert ["epochs of a.txt" in line for line in warnings(out)] == [True] * warns
+    assert warnings(plan) == plan.splitlines()[-1:] * warns
+
+
+def test_a_run_on_32_nodes_has_shards_to_grow(call):
+    assert call("init", "--scheduler", "slurm", "--size", "8B", "--nodes", 32)[0] == 0
+    config = load_config(Path("my_run.toml"), {}, {}).config
+
+    assert pin_data(config).training[0].shards >= 4 * readers_of(config)
+
+
+def test_the_last_questions_are_the_nodes_gpus_and_the_time_limit(init, call, monkeypatch):
+    by_flags, out = init("slurm --size 8B --replicas 4 --gpus 16 --gpus_per_node 4 --time_limit 4:00:00")
+    monkeypatch.setattr(init_command, "_is_interactive", lambda: True)
+    monkeypatch.setattr("sys.stdin", io.StringIO("slurm\n/runs/data\n\n8B\n4\n16\n\n\n\n\n5\n4\n4:00:00\n"))
+
+    assert call("init", "asked.toml")[0] == 0
+
+    assert load_config(Path("asked.toml"), {}, {}).config == by_flags
+    assert by_flags.scheduler.slurm.time_limit == by_flags.scheduler.slurm.controller_time_limit == "4:00:00"
+    assert "--time_limit" not in out
