@@ -53,6 +53,7 @@ def bench_device(
     state_hash    the hash of parameters and moments
     peak_bytes    the allocator's peaks, and the dry run's estimate of the same tensors
     compiler      the graphs and the kernels for sm_90 that were compiled, found in the cache, and loaded
+    after_restart the same, for a new process that unpacks the first one's cache into another folder
 
     FLAGS are further flags of `elastic-train run`. With --json the figures are on one line.
     """
@@ -70,6 +71,9 @@ def bench_device(
             figures[name] = _measure(config, Path(folder) / name, compile_folder)
             estimate = (item.size for item in memory_of(config).device if not item.name.endswith("(assumed)"))
             figures[name]["peak_bytes"]["estimated"] = sum(estimate)
+            if passes and name == "diloco":
+                restarted = _measure(_short_run(_CONFIGS[name], 1, flags), Path(folder) / "restart", compile_folder)
+                figures[name]["after_restart"] = restarted["compiler"]
     click.echo(json.dumps(figures, indent=None if as_json else 2))
     return PASSED
 

@@ -158,7 +158,7 @@ class PeerCkptConfig:
     snapshots: PositiveInt = 2
     """Snapshots (outer steps) that a rank serves at a time, 1 or 2. A joiner must fetch the inner optimizer's moments
     within that many intervals. With 2, a snapshot that is still being read is kept longer. Each snapshot costs the host
-    memory of those moments."""
+    memory of those moments. With 1, a periodic checkpoint needs a copy, which takes more than that."""
 
     shared_memory: bool = True
     """Keep a rank's host copies in shared memory that its ReplicaActor holds, so that they outlive the process. After a

@@ -85,16 +85,17 @@ def _row_sums(tensors: Sequence[torch.Tensor], start: int) -> torch.Tensor:
     """Return what each row adds to its tensor's sum, for one tensor after the other. Each begins at ``start``.
 
     A model has hundreds of tensors, and launching a few kernels for each would take longer than the work. So their
-    rows are joined.
+    rows are joined, into batches that take no more memory than the largest tensor would alone.
     """
     device, before = tensors[0].device, start % ROW
     column_keys, zeros = _column_keys(device), _zero_row(device)
-    row_keys = _joined([_row_keys(device, start // ROW, _row_count(words, start)) for words in tensors])
+    counts = [_row_count(words, start) for words in tensors]
+    row_keys = _joined([_row_keys(device, start // ROW, count) for count in counts])
     whole_rows = [
         part for words in tensors for part in (zeros[:before], words, zeros[: -(before + words.numel()) % ROW])
     ]
     sums, done = torch.empty_like(row_keys), 0
-    for batch in _batches(whole_rows, _AT_ONCE):
+    for batch in _batches(whole_rows, min(_AT_ONCE, max(counts) * ROW)):
         rows = _joined(batch).view(-1, ROW)
         torch.sum(rows * column_keys, dim=1, out=sums[done : done + len(rows)])
         done += len(rows)

@@ -48,6 +48,8 @@ COMMANDS = {
     "overhead": "bench_overhead --rounds 18 --batch 2",
     "step": "bench_goodput step --rounds 20",
     "sync": "bench_sync --replicas 2 --millions 200 --rounds 5 --long_syncs 0 --connection_mbit 0",
+    "device": "bench_device",
+    "host_memory": "bench_host_memory",
     "large_state": "bench_scale",
     "many_replicas": "bench_replicas --replicas 4 --replicas 64 --kills 0",
     "data": "bench_data --scale 0.5",

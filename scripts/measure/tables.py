@@ -261,6 +261,35 @@ def _sync(figures: Figures) -> str:
     return table(("method", "seconds for a sync", "MB sent by a rank"), rows)
 
 
+def _device(figures: Figures) -> str:
+    diloco, gradients, memory = figures["device"]["diloco"], figures["device"]["gradients"], figures["host_memory"]
+    counted = {
+        "a DiLoCo sync of four replicas, with its snapshot": diloco["sync"],
+        "a step between two such syncs, which is torchtitan's own": diloco["step"],
+        "a step of four micro-batches with averaged gradients": gradients["step"],
+        "the hash of weights and optimizer state, which averaged gradients compare": gradients["state_hash"],
+    }
+    rows = [
+        [name, *(f"{counts[kind]:,}" for kind in ("launches", "waits", "peer_collectives"))]
+        for name, counts in counted.items()
+    ]
+    peaks = " and ".join(
+        f"{peak['reserved'] / 1e9:.1f} of {peak['estimated'] / 1e9:.1f} GB with {name}"
+        for name, peak in (("DiLoCo", diloco["peak_bytes"]), ("averaged gradients", gradients["peak_bytes"]))
+    )
+    first, restarted = diloco["compiler"], diloco["after_restart"]
+    header = ["", "kernel launches", "waits of the host", "collectives between replicas, each polled until it ends"]
+    notes = _items(
+        f"**GPU memory.** Of what the dry run estimates for tensors, torch's allocator reserves at most {peaks}.",
+        f"**The compile cache.** The first start compiles {first['kernels_compiled']} kernels. A new process that gets "
+        f"its cache compiles {restarted['kernels_compiled']}.",
+        f"**Host memory** (`host_memory`, in real runs on the CPU). With DiLoCo a rank's peak is "
+        f"{memory['fast_storage']:.1f} bytes per parameter, although it writes a checkpoint. If that write outlasts two "
+        f"intervals between syncs, it is {memory['slow_storage']:.1f}. The dry run plans for {memory['planned']:.0f}.",
+    )
+    return f"{table(header, rows)}\n\n{notes}"
+
+
 def _scale(figures: Figures) -> str:
     state, (few, many) = figures["large_state"], figures["many_replicas"]["runs"]
     crowd, data = figures["many_replicas"]["stand_ins"], {part["what"]: part for part in figures["data"]}
@@ -333,6 +362,7 @@ _BLOCKS: Mapping[str, Callable[[Figures], str]] = {
     "simulator": _simulator,
     "overhead": _overhead,
     "sync": _sync,
+    "device": _device,
     "scale": _scale,
     "start": _start,
 }

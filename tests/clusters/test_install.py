@@ -1,11 +1,15 @@
-"""pip installs from a git URL into environments that are not ours."""
+"""pip installs from a git URL into environments that are not ours. One has torch for CUDA, and so the null device."""
 
 import json
 import shutil
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import ExitStack
+from functools import partial
 from importlib.metadata import version
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
@@ -55,26 +59,40 @@ def versions(programs: Path) -> dict[str, str]:
     return {row["name"]: row["version"] for row in json.loads(output_of(programs / "pip", "list", "--format=json"))}
 
 
-def test_an_image_with_another_torch_and_its_own_constraints_keeps_its_packages_and_trains(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
-) -> None:
-    programs, source = tmp_path / "image" / "bin", copy_source(tmp_path / "source")
-    commit_all(source)
-    output_of(sys.executable, "-m", "venv", programs.parent)
-    # It takes 6 GB, and pytest keeps the folders of several sessions.
-    request.addfinalizer(lambda: shutil.rmtree(programs.parent))
-    # Python compiles the small part that is imported.
-    install = (programs / "pip", "install", "--no-compile")
-    monkeypatch.delenv("PYTHONDONTWRITEBYTECODE", raising=False)
-    output_of(*install, f"pip=={version('pip')}")
-    output_of(
-        *install, "-c", OLDEST, f"torch=={OTHER_TORCH}", "numpy", "protobuf", "pytest", "pytest-timeout", "hypothesis"
-    )
-    before = versions(programs)
-    # As in NVIDIA's images. It does not name torch, so only our range keeps that.
-    monkeypatch.setenv("PIP_CONSTRAINT", str(OLDEST))
+class Image(NamedTuple):
+    programs: Path
+    before: dict[str, str]
+    """Its packages' versions before our install."""
 
-    output_of(*install, f"git+{source.as_uri()}")
+
+@pytest.fixture(scope="module")
+def image(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Image]:
+    """An environment with PyPI's torch for CUDA and the oldest libraries, into which pip has installed us."""
+    folder = tmp_path_factory.mktemp("image")
+    programs, source = folder / "image" / "bin", copy_source(folder / "source")
+    commit_all(source)
+    # Python compiles the small part that is imported.
+    install = partial(output_of, programs / "pip", "install", "--no-compile", cwd=folder)
+    with pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
+        # It takes 6 GB, and pytest keeps the folders of several sessions.
+        stack.callback(shutil.rmtree, folder)
+        for name in ("PYTHONPATH", "PYTHONDONTWRITEBYTECODE"):
+            patch.delenv(name, raising=False)
+        output_of(sys.executable, "-m", "venv", programs.parent)
+        install(f"pip=={version('pip')}")
+        install("-c", OLDEST, f"torch=={OTHER_TORCH}", "numpy", "protobuf", "pytest", "pytest-timeout", "hypothesis")
+        before = versions(programs)
+        with pytest.MonkeyPatch.context() as constrained:
+            # As in NVIDIA's images. It does not name torch, so only our range keeps that.
+            constrained.setenv("PIP_CONSTRAINT", str(OLDEST))
+            install(f"git+{source.as_uri()}")
+        yield Image(programs, before)
+
+
+def test_an_image_with_another_torch_and_its_own_constraints_keeps_its_packages_and_trains(
+    image: Image, tmp_path: Path
+) -> None:
+    programs, before = image
 
     assert before.items() <= versions(programs).items()
     assert before["torch"].startswith(OTHER_TORCH)
@@ -90,6 +108,45 @@ def test_an_image_with_another_torch_and_its_own_constraints_keeps_its_packages_
     output_of(programs / "elastic-train", "run", "run/config.toml", "--dry_run")
     tests = [f"tests/unit/{name}" for name in EXCHANGE_TESTS]
     output_of(programs / "python", "-m", "pytest", "-q", f"--basetemp={tmp_path / 'tests'}", *tests, cwd=ROOT)
+
+
+# -- the null device, which needs that torch
+
+
+def on_the_null_device(image: Image, *flags: str) -> dict:
+    words = (image.programs / "python", "-m", "scripts.bench_device", "--replicas", 3, "--json", *flags)
+    return json.loads(output_of(*words, cwd=ROOT).splitlines()[-1])
+
+
+def test_the_host_does_not_hold_up_the_gpu_of_an_8b_rank(image: Image) -> None:
+    figures = on_the_null_device(image, "--no_passes")
+
+    sync, step, state_hash = figures["diloco"]["sync"], figures["gradients"]["step"], figures["gradients"]["state_hash"]
+    # Each of a rank's 4.0 GB in buckets of 128 MiB.
+    assert sync["peer_collectives"] == step["peer_collectives"] == 30
+    assert 30 < sync["launches"] <= 1000
+    assert 0 < sync["waits"] <= 20
+    assert 0 < step["waits"] <= 3
+    assert 0 < state_hash["launches"] <= 1000
+    assert state_hash["waits"] == 1
+
+
+@pytest.mark.extended
+def test_an_8b_rank_compiles_for_an_h100_once_and_stays_within_the_dry_runs_memory(image: Image) -> None:
+    figures = on_the_null_device(image)
+
+    first, restarted = figures["diloco"]["compiler"], figures["diloco"]["after_restart"]
+    assert min(first["graphs_compiled"], first["kernels_compiled"], restarted["kernels_loaded"]) > 0
+    assert (restarted["graphs_compiled"], restarted["kernels_compiled"]) == (0, 0)
+    assert figures["gradients"]["step"]["waits"] <= 3
+    for way in figures.values():
+        assert 0.8 < way["peak_bytes"]["reserved"] / way["peak_bytes"]["estimated"] <= 1
+
+
+def test_a_death_during_the_launch_of_a_collective_does_not_reach_nccls_double_free(image: Image) -> None:
+    python = image.programs / "python"
+
+    output_of(python, "-m", "scripts.testbed.null_device", "--", python, "-m", "tests.support.nccl_abort", cwd=ROOT)
 
 
 def test_an_upgrade_takes_the_newer_commit_and_keeps_a_pre_release_of_torch(tmp_path: Path) -> None:

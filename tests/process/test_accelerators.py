@@ -143,7 +143,7 @@ def test_a_replica_returns_from_a_kill(launch: Launch, simulated: Simulated, cas
 
     check_the_end(run, failures=1)
     assert [heal["replica"] for heal in named(run, "heal_finished")] == [1]
-    assert not [fence for fence in named(run, "replica_fenced") if fence["cause"] == "diverged"]
+    assert not [fence for fence in named(run, "fenced") if fence["cause"] == "diverged"]
     if settings.get("diloco.engine") != "torchft":
         assert "takes the group that was prepared" in rank_log_path(run.run_dir, 1, 0).read_text()
 
@@ -217,9 +217,10 @@ def test_the_simulated_device_reports_a_race_when_a_wait_is_removed(
     launch: Launch, simulated: Simulated, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     package = shutil.copytree(ROOT / "elastic_train", tmp_path / "changed" / "elastic_train")
-    source, wait = (package / "device.py").read_text(), "stream.synchronize()"
+    module, wait = package / "diloco" / "common" / "pipeline.py", "stream.wait_event(before)"
+    source = module.read_text()
     assert wait in source
-    (package / "device.py").write_text(source.replace(wait, "pass"))
+    module.write_text(source.replace(wait, "pass"))
     monkeypatch.setenv("PYTHONPATH", str(package.parent), prepend=os.pathsep)
     machine = simulated()
 

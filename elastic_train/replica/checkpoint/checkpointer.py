@@ -99,7 +99,7 @@ class Checkpointer:
             info = self._gather_info(engine, full)
             # Keep only one copy on the host at a time.
             self._writer.join(self._record_progress)
-            copies = HostCopies(engine.lend_snapshot() if full else None)
+            copies = HostCopies(engine.lend_snapshot() if full else None, trains_on=not wait)
             entries = self._copy_state(engine, full, copies)
             if entries is None:
                 copies.close()

@@ -46,11 +46,13 @@ class _Placeholder(NamedTuple):
 class HostCopies:
     """The copies for one checkpoint. Its writer must ``read`` each of them, and in the end ``close``."""
 
-    def __init__(self, loan: Loan | None = None) -> None:
+    def __init__(self, loan: Loan | None = None, *, trains_on: bool = True) -> None:
         """
         Args:
             loan: of the snapshot that has the trainer's current state. None: copy everything at once.
+            trains_on: whether the rank trains during the write.
         """
+        self._expects_recall = loan is not None and loan.is_short and trains_on
         self._loan = loan
         self._positions: dict[object, SnapshotPosition] = {}
         self._placeholders: dict[int, _Placeholder] = {}
@@ -89,7 +91,7 @@ class HostCopies:
 
     def prepare(self, on_progress: Callable[[], None]) -> None:
         """In the writer's thread, do now what a recall that is sure to come would make the trainer wait for."""
-        if (loan := self._loan) is not None and loan.is_short:
+        if self._expects_recall:
             self._fill_placeholders(on_progress)
 
     def read(self, tensor: torch.Tensor) -> torch.Tensor:

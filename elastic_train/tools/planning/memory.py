@@ -402,8 +402,9 @@ def ranks_on_host(config: RunConfig) -> int:
 def _checkpoint_copy(config: RunConfig, share: Share) -> int:
     """Return the bytes of a checkpoint that are not written from a snapshot (``replica/checkpoint/host_copies.py``)."""
     size = checkpoint_bytes(config, share)
-    # A single snapshot is overwritten at the next sync.
-    if config.diloco.traits.outer_state is not OuterStateKind.FLAT or config.peer_ckpt.snapshots == 1:
+    # A single snapshot is overwritten at the next sync. Only a periodic checkpoint lasts until then.
+    is_recalled = config.peer_ckpt.snapshots == 1 and config.checkpoint.enable
+    if config.diloco.traits.outer_state is not OuterStateKind.FLAT or is_recalled:
         return size
     return size - moment_bytes(config, share) - 2 * OUTER_BYTES * share.trained
 

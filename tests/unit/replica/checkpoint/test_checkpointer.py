@@ -57,7 +57,7 @@ def test_without_memory_for_a_copy_the_replica_trains_on(rank, monkeypatch):
     def fail(*arguments):
         raise RuntimeError("DefaultCPUAllocator: can't allocate memory")
 
-    loan = SimpleNamespace(moments={}, has_ended=False)
+    loan = SimpleNamespace(moments={}, has_ended=False, is_short=False)
     rank.engine.lend_snapshot = lambda: loan
     rank.state.counters.step = 7
     monkeypatch.setattr(checkpointing, "copy_full_state", fail)

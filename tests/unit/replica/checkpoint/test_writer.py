@@ -241,7 +241,11 @@ def test_the_estimated_size_is_that_of_the_tensors(settings: dict[str, Any]) -> 
 def test_the_dry_run_plans_host_memory_for_what_no_snapshot_has(dtype, diloco, beside_snapshots):
     replica = make_replica(dtype=getattr(torch, dtype), **diloco)
     config = dataclasses.replace(replica.config, training=TrainingConfig(dtype=dtype))
-    single = dataclasses.replace(config, peer_ckpt=dataclasses.replace(config.peer_ckpt, snapshots=1))
+    single = dataclasses.replace(
+        config,
+        peer_ckpt=dataclasses.replace(config.peer_ckpt, snapshots=1),
+        checkpoint=dataclasses.replace(config.checkpoint, enable=True),
+    )
 
     assert memory_of(config).checkpoint_copy / share_of(config).numel == beside_snapshots
     assert memory_of(single).checkpoint_copy / share_of(config).numel == replica.estimate_bytes() / NUMEL

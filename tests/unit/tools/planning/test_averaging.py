@@ -152,7 +152,7 @@ def test_the_plan_describes_the_phases_that_the_run_has():
 
 def test_the_plan_compares_both_ways_unless_there_is_nothing_to_compare():
     rows = [" ".join(line.split()) for line in shown(config(diloco__averaging="updates")).splitlines()]
-    # 6.33 s, and 18.0, 4.50 and 1.12 s of which up to 1.05 s are hidden.
-    assert "averaged gradients 23.3 s 31% 9.77 s 67% 6.40 s 100%" in rows
+    # 6.33 s, and 18.0, 4.50 and 1.12 s.
+    assert "averaged gradients 24.3 s 30% 10.8 s 61% 7.45 s 86%" in rows
     assert any(row.startswith("the rule: take averaged gradients if they keep at least 80%") for row in rows)
     assert "the rule" not in shown(config(orchestrator__replicas=1, lighthouse__min_replicas=1))

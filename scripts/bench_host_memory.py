@@ -1,0 +1,101 @@
+"""Measure the host memory that DiLoCo takes for each parameter, in real runs that write a checkpoint."""
+
+from __future__ import annotations
+
+import json
+import os
+import tempfile
+from pathlib import Path
+from typing import NamedTuple
+
+import click
+
+from elastic_train.config.model.parameter_count import total
+from elastic_train.config.model.schema import shape_of
+from elastic_train.tools.planning.memory import memory_of
+from scripts.faults.faulted_run import make_target
+from scripts.testbed.command_line import CONTEXT, FLAGS, JSON, PASSED, main
+from scripts.testbed.launched_run import LaunchedRun
+
+_CONFIG = "llama3_tiny.toml"
+_LAYERS = (2, 20)
+_ON_A_GPU = 16
+"""Bytes for each parameter that a rank without a GPU has on its host too: weight, gradient and two moments."""
+_END_S = 600
+_SAVED_AT = 3
+_RUN = {
+    "orchestrator.replicas": 1,
+    "lighthouse.min_replicas": 1,
+    "recovery.standby": "false",
+    "model.dim": 512,
+    "training.local_batch_size": 1,
+    "training.seq_len": 16,
+    "diloco.sync_every": 1,
+    "metrics.log_freq": 1,
+    "checkpoint.enable": "true",
+    "checkpoint.interval": _SAVED_AT,
+    "training.steps": 2 * _SAVED_AT,
+}
+
+
+class _Peak(NamedTuple):
+    parameters: int
+    measured: int
+    planned: int
+    outlasts: bool
+    """Whether the write was still running at the second sync after its own."""
+
+
+@click.command(context_settings=CONTEXT)
+@click.option("--step_s", default=5.0, show_default=True, help="Seconds between two syncs, when storage keeps pace.")
+@JSON
+@FLAGS
+def bench_host_memory(step_s: float, as_json: bool, flags: tuple[str, ...]) -> int:
+    """A replica trains a small and a larger model on the CPU, and writes a checkpoint on the way. The difference of
+    their ranks' peak resident memory, over that of their parameters, leaves Python and the libraries out. The 16 bytes
+    that a GPU would hold are subtracted. All figures are bytes for each parameter:
+
+    \b
+    fast_storage   the checkpoint is written within two intervals between syncs
+    slow_storage   the syncs follow each other at once, so the write outlasts them
+    planned        the most that the dry run expects
+
+    FLAGS are further flags of `elastic-train run`. With --json the figures are on one line.
+    """
+    # glibc would keep freed gradients and activations in its heap, which on a GPU are not on the host at all.
+    os.environ |= {"MALLOC_MMAP_THRESHOLD_": "65536", "OMP_NUM_THREADS": "1"}
+    figures = {}
+    for name, interval_s in (("fast_storage", step_s), ("slow_storage", 0)):
+        small, large = (_peak(layers, ("--debug.min_step_s", str(interval_s), *flags)) for layers in _LAYERS)
+        if large.outlasts != (interval_s == 0):
+            raise click.ClickException(f"the write did not take the time that {name} needs: try another --step_s")
+        parameters = large.parameters - small.parameters
+        figures[name] = round((large.measured - small.measured) / parameters - _ON_A_GPU, 1)
+        figures["planned"] = round((large.planned - small.planned) / parameters, 1)
+    click.echo(json.dumps(figures, indent=None if as_json else 2))
+    return PASSED
+
+
+def _peak(layers: int, flags: tuple[str, ...]) -> _Peak:
+    words = [word for key, value in (_RUN | {"model.n_layers": layers}).items() for word in (f"--{key}", str(value))]
+    config = make_target(_CONFIG, [*words, *flags]).resolved
+    with (
+        tempfile.TemporaryDirectory(prefix="bench_host_memory-") as folder,
+        LaunchedRun(_CONFIG, Path(folder) / "run", [*words, *flags]) as run,
+    ):
+        if run.wait(_END_S):
+            raise click.ClickException(f"a run has failed:\n{run.tail()}")
+        # On a CPU this metric is the process's peak so far.
+        measured = max(record["memory_bytes"] for record in run.metrics())
+        events = [event["event"] for event in run.events() if event["event"] in ("sync_committed", "checkpoint_saved")]
+    plan = memory_of(config, accelerated=False)
+    return _Peak(
+        total(shape_of(config.model)),
+        measured,
+        plan.on_host + plan.spare,
+        events.index("checkpoint_saved") >= _SAVED_AT + 2,
+    )
+
+
+if __name__ == "__main__":
+    main(bench_host_memory)
