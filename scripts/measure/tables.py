@@ -284,8 +284,9 @@ def _device(figures: Figures) -> str:
         f"**The compile cache.** The first start compiles {first['kernels_compiled']} kernels. A new process that gets "
         f"its cache compiles {restarted['kernels_compiled']}.",
         f"**Host memory** (`host_memory`, in real runs on the CPU). With DiLoCo a rank's peak is "
-        f"{memory['fast_storage']:.1f} bytes per parameter, although it writes a checkpoint. If that write outlasts two "
-        f"intervals between syncs, it is {memory['slow_storage']:.1f}. The dry run plans for {memory['planned']:.0f}.",
+        f"{memory['fast_storage']:.1f} bytes per parameter, although it writes a checkpoint. If that write outlasts "
+        f"two intervals between syncs, it is {memory['slow_storage']:.1f}. The dry run plans for "
+        f"{memory['planned']:.0f}.",
     )
     return f"{table(header, rows)}\n\n{notes}"
 

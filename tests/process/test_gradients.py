@@ -153,6 +153,25 @@ def test_bad_gradients_change_no_step_and_the_last_replica_trains_for_the_retire
 
 
 @pytest.mark.slow
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    "layout",
+    [
+        {"parallelism.tensor_parallel_degree": 2, "parallelism.data_parallel_replicate_degree": 2},
+        {"parallelism.expert_parallel_degree": 2, "parallelism.pipeline_parallel_degree": 2},
+    ],
+    ids=["copies and tensor", "experts and pipeline"],
+)
+def test_the_norm_that_clips_counts_each_parameter_once_in_any_layout(launch, layout):
+    """Against torchtitan's own clipping, in the same layout: under DiLoCo its step is unchanged."""
+    common = batch_of(4, steps=3) | layout
+    common |= {"model.name": "qwen3", "model.flavor": "tiny_moe", "training.max_norm": 0.05}
+    common |= {"orchestrator.replicas": 1, "orchestrator.procs_per_replica": 4, "training.local_batch_size": 2}
+
+    check_curves(start(launch, common | GRADIENTS), start_alone(launch, common), rel=1e-4)
+
+
+@pytest.mark.slow
 def test_shards_experts_and_masked_labels_train_as_one_process_through_lost_registries_and_a_kill(launch, tmp_path):
     tokenizer = shutil.copytree(ensure_corpus().tokenizer, tmp_path / "tokenizer")
     (tokenizer / "chat_template.jinja").write_text(TEMPLATE)

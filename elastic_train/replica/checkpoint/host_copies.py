@@ -52,7 +52,7 @@ class HostCopies:
             loan: of the snapshot that has the trainer's current state. None: copy everything at once.
             trains_on: whether the rank trains during the write.
         """
-        self._expects_recall = loan is not None and loan.is_short and trains_on
+        self._trains_on = trains_on
         self._loan = loan
         self._positions: dict[object, SnapshotPosition] = {}
         self._placeholders: dict[int, _Placeholder] = {}
@@ -91,7 +91,7 @@ class HostCopies:
 
     def prepare(self, on_progress: Callable[[], None]) -> None:
         """In the writer's thread, do now what a recall that is sure to come would make the trainer wait for."""
-        if self._expects_recall:
+        if self._trains_on and (loan := self._loan) is not None and loan.is_short:
             self._fill_placeholders(on_progress)
 
     def read(self, tensor: torch.Tensor) -> torch.Tensor:
@@ -135,7 +135,8 @@ class HostCopies:
             self._end_loan()
 
     def _check_snapshot(self) -> None:
-        if self._loan is not None and not is_intact(self._loan.published()):
+        """A rank that has stopped writes what it has: it may be the last with that commit, and no retry would help."""
+        if self._trains_on and self._loan is not None and not is_intact(self._loan.published()):
             self._failure = "the state has changed in memory since its commit: check the host's memory"
 
     def _in_snapshot(self, placeholder: _Placeholder) -> torch.Tensor:

@@ -144,7 +144,7 @@ def _memory(config: RunConfig, on_cpu: bool) -> Iterator[str]:
     yield f"host memory of a rank, estimated: {messages.size(memory.on_host)}"
     yield from _items(memory.host)
     if memory.spare:
-        yield f"  {messages.size(memory.spare):>9}  more at most, to keep a state for a restarted replica or a slow write"
+        yield f"  {messages.size(memory.spare):>9}  more at most, kept for a restarted replica or a slow checkpoint"
     of_host = (memory.on_host + memory.spare) * ranks_on_host(config)
     yield f"  a host needs up to {messages.size(of_host)} for each replica, or part of one, that is on it"
 
