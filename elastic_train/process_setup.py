@@ -139,6 +139,15 @@ def _why_no_sockets(folder: str) -> str:
     return ""
 
 
+def quiet_torchao() -> None:
+    """Drop the warnings of torchao's import, which transformers causes for every model if torchao is installed.
+
+    They are about compiled kernels for another torch, which only MXFP8 needs and checks, and about torchao's own code.
+    """
+    logging.getLogger("torchao").addFilter(lambda record: "Failed to load" not in record.getMessage())
+    logging.getLogger("torch.utils._pytree").addFilter(lambda record: "register_constant" not in record.getMessage())
+
+
 def current_folder() -> str:
     """Return the current folder, or the root if it was deleted. A run's paths are absolute, so either serves."""
     try:

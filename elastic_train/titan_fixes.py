@@ -10,7 +10,7 @@ import functools
 import sys
 import warnings
 from collections.abc import Callable
-from importlib import import_module
+from importlib import import_module, reload
 from importlib.util import find_spec
 from types import ModuleType
 from typing import Any
@@ -21,6 +21,7 @@ import torchtitan.tools.utils as titan_utils
 from torch.distributed import distributed_c10d
 
 from elastic_train.device import detect
+from elastic_train.process_setup import quiet_torchao
 
 DEVICE = detect()
 
@@ -69,3 +70,29 @@ if DEVICE.kind == "cpu":
     _import_without_compiler("torchtitan.models.common.attention")
     # The router of experts asks for float32, which a CPU computes in anyway.
     warnings.filterwarnings("ignore", message="In CPU autocast, but the target dtype is not supported")
+
+
+def _import_converters_without_torchao() -> None:
+    """torchtitan imports torchao whenever it is installed, and torchao asks the GPU for its kind.
+
+    That starts the driver, which no fork of the process could then use. So the fork server must not import it.
+    """
+    is_hidden = sys.modules.setdefault("torchao", None) is None  # type: ignore[arg-type,comparison-overlap]
+    try:
+        import_module("torchtitan.components.quantization")
+    finally:
+        if is_hidden:
+            del sys.modules["torchao"]
+
+
+def import_torchao() -> None:
+    """Complete torchtitan's modules of converters, in a process that will use them. Raise ImportError if it cannot."""
+    import_module("torchao")
+    for module, layer in (("float8", "Float8Linear"), ("mx", "MXFP8Linear")):
+        converters = import_module(f"torchtitan.components.quantization.{module}")
+        if getattr(converters, layer) is None:
+            reload(converters)
+
+
+quiet_torchao()
+_import_converters_without_torchao()

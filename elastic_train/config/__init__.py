@@ -9,6 +9,7 @@ This package does not import torch, so that config errors appear at once.
 - ``scheduler/``: the [scheduler] section, with those of the batch systems
 - ``torchtitan_schema``: torchtitan's sections
 - ``source_schema``: [[training.sources]], one dataset of a mixture
+- ``quantize_schema``: the [quantize] section
 - ``legacy_schema``: sections that exist only so that torchtitan's files load
 - ``section``: the decorator and the value types that declare a section
 - ``keys``: every key by its dotted name; values as TOML text
@@ -26,6 +27,7 @@ This package does not import torch, so that config errors appear at once.
 - ``timeouts``: which timeout must be shorter than which
 - ``parallelism``: the split into pipeline stages; checks of the degrees
 - ``accelerator_limits``: what only an accelerator refuses
+- ``quantization``: which converters are in force, which layers they take, and their checks
 - ``optimizer_checks``: checks of [optimizer] and [lr_scheduler]
 - ``validation_checks``: checks of [validation], and which data it evaluates
 - ``mixture``: the sources of the training data, their names and checks
@@ -53,10 +55,10 @@ from elastic_train.config.legacy_schema import (
     ExperimentalConfig,
     FaultToleranceConfig,
     MemoryEstimationConfig,
-    QuantizeConfig,
 )
 from elastic_train.config.load import Loaded, load_config
 from elastic_train.config.model.schema import ModelConfig
+from elastic_train.config.quantize_schema import QuantizeConfig
 from elastic_train.config.scheduler.schema import SchedulerConfig
 from elastic_train.config.schema import (
     DashboardConfig,

@@ -20,6 +20,7 @@ from elastic_train.config.mixture import source_problems
 from elastic_train.config.model.checks import size_problems, unbuildable, unsupported_layout
 from elastic_train.config.model.schema import TRANSFORMERS, is_wrapped, shape_of
 from elastic_train.config.parallelism import compiles_model, model_text, parallelism_problems
+from elastic_train.config.quantization import is_emulated, quantization_problems
 from elastic_train.config.scheduler.checks import scheduler_problems
 from elastic_train.config.schema import RunConfig
 from elastic_train.config.timeouts import timeout_problems
@@ -51,6 +52,8 @@ def check(config: RunConfig) -> list[Problem]:
         *scheduler_problems(config),
         *(list(parallelism_problems(config)) or _layout(config)),
         *_training(config),
+        *_kernels(config),
+        *quantization_problems(config),
         *source_problems(config),
         *validation_problems(config),
         *_first_weights(config),
@@ -184,6 +187,21 @@ def _training(config: RunConfig) -> Iterator[Problem]:
             f"{setting('profiling.profile_freq')} must be at least {setting('profiling.profiler_warmup')} "
             f"plus {setting('profiling.profiler_active')}",
         )
+
+
+def _kernels(config: RunConfig) -> Iterator[Problem]:
+    setting = partial(setting_text, config)
+    degrees = config.parallelism
+    if config.model.attn_backend == "varlen" and degrees.context_parallel_degree > 1:
+        keys = ("model.attn_backend", "parallelism.context_parallel_degree")
+        yield Problem(keys, f'{setting(keys[0])} cannot share a sequence, as {setting(keys[1])} asks: use "flex"')
+    is_minimal = degrees.expert_parallel_comm_backend == "minimal_async_ep" and degrees.expert_parallel_degree > 1
+    if is_minimal and config.activation_checkpoint.mode != "full":
+        keys = ("parallelism.expert_parallel_comm_backend", "activation_checkpoint.mode")
+        yield Problem(keys, f'{setting(keys[0])} needs activation_checkpoint.mode = "full"')
+    if is_emulated(config) and compiles_model(config):
+        keys = ("quantize.linear.float8.emulate", "compile.enable")
+        yield Problem(keys, f"{setting(keys[0])} does not work in a compiled model: set compile.enable = false")
 
 
 def _first_weights(config: RunConfig) -> Iterator[Problem]:

@@ -81,6 +81,8 @@ _LATER = (
     "training.loss",
     "training.epochs",
     "model.n_frozen_parameters",
+    "model.attn_backend",
+    "parallelism.enable_fsdp_symm_mem",
     *(f"model.{key}" for key in CARRIED_KEYS),
     "optimizer.decay_norms_and_embeddings",
     "optimizer.stochastic_rounding",
@@ -104,6 +106,8 @@ def digest(config: RunConfig) -> str:
         holder[name] = value_of(config, path)
         if holder[name] == keys()[path].default:
             del holder[name]
+    if config.model.converters:
+        agreed["quantize"] = _plain(config.quantize)
     agreed["model"] = {key: size for key, size in agreed["model"].items() if key not in SIZE_KEYS or size is not None}
     text = json.dumps(agreed, sort_keys=True, default=dataclasses.asdict)
     return hashlib.sha256(text.encode()).hexdigest()[:_HEX_DIGITS]

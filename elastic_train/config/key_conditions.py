@@ -19,6 +19,7 @@ from elastic_train.config.engines import EngineTraits, engines_text
 from elastic_train.config.keys import Problem, changed, keys, setting_text, value_of, value_text
 from elastic_train.config.model.flavors import FLAVORS
 from elastic_train.config.model.schema import is_wrapped, shape_of
+from elastic_train.config.quantization import CONVERTERS, FLOAT8_LINEAR, MX_LINEAR, converters_of, missing_torchao
 from elastic_train.config.schema import RunConfig
 
 ANY = object()
@@ -98,6 +99,11 @@ class KeyRule:
     """Whether setting the key while it is not in force is an error, and not just a note."""
 
 
+def _converter(name: str) -> Condition:
+    text = f"{value_text(name)} in model.converters"
+    return Condition(text, ("model.converters",), lambda config, on_cpu: name in converters_of(config))
+
+
 def _has_experts(config: RunConfig) -> bool:
     model = config.model
     return model.name != "llama3" and model.flavor in FLAVORS.get(model.name, ()) and shape_of(model).experts > 0
@@ -107,6 +113,7 @@ _FAMILY = partial(equals, "model.name")
 _MODEL = ("model.name", "model.flavor")
 _OF_A_FAMILY = _FAMILY(*FLAVORS)
 _WRAPPED = Condition("a model of transformers or your own", _MODEL, lambda config, on_cpu: is_wrapped(config.model))
+_CONVERTS = Condition("model.converters", ("model.converters",), lambda config, on_cpu: bool(config.model.converters))
 _EXPERTS = Condition("a model with experts", _MODEL, lambda config, on_cpu: _has_experts(config))
 _DENSE_LAYERS = Condition(
     "a model with dense layers",
@@ -160,8 +167,9 @@ TABLE: Mapping[str, KeyRule] = MappingProxyType(
         "metrics.save_for_all_ranks": KeyRule(
             when=equals("metrics.enable_tensorboard", True) | equals("metrics.enable_wandb", True)
         ),
-        "model.converters": KeyRule(off=(), reason="low-precision training such as float8 is not available"),
-        "model.print_after_conversion": KeyRule(off=False, reason="no converter runs"),
+        "model.converters": KeyRule(when=_OF_A_FAMILY, is_error=True),
+        "model.print_after_conversion": KeyRule(when=_CONVERTS),
+        "model.attn_backend": KeyRule(when=_OF_A_FAMILY & ACCELERATOR),
         **{f"model.{key}": KeyRule(when=_OF_A_FAMILY, is_error=True) for key in _OF_ALL_FAMILIES},
         "model.n_parameters": KeyRule(when=_WRAPPED, is_error=True),
         "model.n_frozen_parameters": KeyRule(when=_WRAPPED, is_error=True),
@@ -201,7 +209,10 @@ TABLE: Mapping[str, KeyRule] = MappingProxyType(
         ),
         "parallelism.expert_parallel_degree": KeyRule(when=_EXPERTS, is_error=True),
         "parallelism.expert_tensor_parallel_degree": KeyRule(when=NEVER, reason=_GONE),
-        "parallelism.expert_parallel_comm_backend": KeyRule(when=NEVER, reason="tokens always travel by all-to-all"),
+        "parallelism.expert_parallel_comm_backend": KeyRule(
+            when=above("parallelism.expert_parallel_degree", 1) & ACCELERATOR
+        ),
+        "parallelism.enable_fsdp_symm_mem": KeyRule(when=_OF_A_FAMILY & ACCELERATOR),
         "checkpoint.enable_ft_dataloader_checkpoints": KeyRule(
             when=_SAVES, off=True, reason="the positions in the data are always part of the state"
         ),
@@ -232,7 +243,14 @@ TABLE: Mapping[str, KeyRule] = MappingProxyType(
         "activation_checkpoint.debug": KeyRule(when=_RECOMPUTES("selective", "full")),
         "compile.components": KeyRule(when=_COMPILES),
         "compile.backend": KeyRule(when=_COMPILES),
-        "quantize": KeyRule(when=NEVER, reason="model.converters names no converter"),
+        **{name: KeyRule(when=_converter(name)) for name in CONVERTERS},
+        f"{FLOAT8_LINEAR}.recipe_name": KeyRule(
+            when=_converter(FLOAT8_LINEAR) & equals(f"{FLOAT8_LINEAR}.emulate", False)
+        ),
+        f"{FLOAT8_LINEAR}.enable_fsdp_float8_all_gather": KeyRule(when=NEVER, reason=_GONE),
+        f"{FLOAT8_LINEAR}.precompute_float8_dynamic_scale_for_fsdp": KeyRule(when=NEVER, reason=_GONE),
+        f"{MX_LINEAR}.mxfp8_dim1_cast_kernel_choice": KeyRule(when=NEVER, reason=_GONE),
+        f"{MX_LINEAR}.recipe_name": KeyRule(when=NEVER, reason="torchtitan now has only MXFP8 with scales rounded up"),
         "comm.trace_buf_size": KeyRule(when=ACCELERATOR, anyway=0),
         "comm.save_traces_folder": KeyRule(when=above("comm.trace_buf_size", 0) & ACCELERATOR),
         "comm.save_traces_file_prefix": KeyRule(when=above("comm.trace_buf_size", 0) & ACCELERATOR),
@@ -369,6 +387,8 @@ def notes(config: RunConfig) -> Iterator[str]:
             f'{setting_text(config, "compile.backend")} cannot compile the attention on a GPU, so there "{compiler}" '
             "is used; to compile nothing, set compile.enable = false"
         )
+    if missing := missing_torchao(config):
+        yield missing
     diloco = config.diloco
     if diloco.traits.averages_gradients and diloco.compression != diloco.gradient_compression:
         yield f"{setting_text(config, 'diloco.compression')} is for DiLoCo's updates only: gradients travel as bf16"

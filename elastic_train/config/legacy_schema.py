@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from elastic_train.config.section import Count, Fraction, PositiveInt, StringLists, Strings, section
+from elastic_train.config.section import Count, Fraction, PositiveInt, StringLists, section
 
 
 @section
@@ -76,89 +76,3 @@ class MemoryEstimationConfig:
 
     disable_fake_mode: bool = False
     """Estimate with real tensors."""
-
-
-@section
-class Float8LinearConfig:
-    """Float8 in linear layers."""
-
-    enable_fsdp_float8_all_gather: bool = False
-    """Gather parameters in float8."""
-
-    precompute_float8_dynamic_scale_for_fsdp: bool = False
-    """Compute all scales in one reduction."""
-
-    recipe_name: Literal["tensorwise", "rowwise", "rowwise_with_gw_hp"] | None = None
-    """How values are scaled."""
-
-    filter_fqns: Strings = ()
-    """Modules that stay as they are."""
-
-    emulate: bool = False
-    """Emulate float8 where the hardware has none."""
-
-
-@section
-class MXLinearConfig:
-    """MXFP8 in linear layers."""
-
-    mxfp8_dim1_cast_kernel_choice: Literal["triton", "cuda", "torch"] = "triton"
-    """Which kernel casts along the first dimension."""
-
-    recipe_name: str = "mxfp8_cublas"
-    """How values are scaled."""
-
-    filter_fqns: Strings = ("output",)
-    """Modules that stay as they are."""
-
-
-@section
-class QuantizeLinearConfig:
-    """Low precision in linear layers."""
-
-    float8: Float8LinearConfig = Float8LinearConfig()
-    """Float8 in linear layers."""
-
-    mx: MXLinearConfig = MXLinearConfig()
-    """MXFP8 in linear layers."""
-
-
-@section
-class Float8GroupedMMConfig:
-    """Float8 in the experts' grouped products."""
-
-    fqns: Strings | str = ()
-    """Modules that are converted."""
-
-
-@section
-class MXGroupedMMConfig:
-    """MXFP8 in the experts' grouped products."""
-
-    recipe_name: Literal["mxfp8"] = "mxfp8"
-    """How values are scaled."""
-
-    fqns: Strings | str = ()
-    """Modules that are converted."""
-
-
-@section
-class QuantizeGroupedMMConfig:
-    """Low precision in the experts' grouped products."""
-
-    float8: Float8GroupedMMConfig = Float8GroupedMMConfig()
-    """Float8 in the experts' grouped products."""
-
-    mx: MXGroupedMMConfig = MXGroupedMMConfig()
-    """MXFP8 in the experts' grouped products."""
-
-
-@section
-class QuantizeConfig:
-    """Low-precision training."""
-
-    linear: QuantizeLinearConfig = QuantizeLinearConfig()
-    """Low precision in linear layers."""
-
-    grouped_mm: QuantizeGroupedMMConfig = QuantizeGroupedMMConfig()
-    """Low precision in the experts' grouped products."""

@@ -69,6 +69,9 @@ _SYNC_EVERY = "diloco.sync_every"
 _HOLDOUT = "validation.holdout"
 _EVALUATES = "validation.enable"
 _HOSTS = "scheduler.hosts"
+_COMMA_SEPARATED = (
+    "model.converters", "quantize.linear.float8.filter_fqns", "quantize.linear.mx.filter_fqns", "float8.filter_fqns",
+)  # fmt: skip
 _OF_CHECKPOINTS = ("checkpoint.interval", "checkpoint.keep_latest_k", "checkpoint.folder", "checkpoint.async_mode")
 
 
@@ -327,7 +330,9 @@ def flag_value(text: str, key: Key) -> Any:
 
 
 def _listed(key: str, value: Any) -> Any:
-    """Return the value, with a host list in one string as an array of it."""
+    """Return the value, or an array for a host list in one string, or for torchtitan's names between commas."""
+    if key in _COMMA_SEPARATED and isinstance(value, str):
+        return [name.strip() for name in value.split(",") if name.strip()]
     return [value] if key == _HOSTS and isinstance(value, str) else value
 
 

@@ -15,6 +15,7 @@ from pathlib import Path
 from elastic_train.config.accelerator_limits import refused_by_accelerators
 from elastic_train.config.keys import Problem, setting_text
 from elastic_train.config.model.schema import has_own_sizes, is_wrapped, shape_of
+from elastic_train.config.quantization import cpu_problem, missing_torchao
 from elastic_train.config.schema import RunConfig
 
 _FORMER_NAMES = {"output": "lm_head"}
@@ -250,6 +251,10 @@ def machine_problem(config: RunConfig, *, accelerated: bool) -> str:
             "parallelism.enable_async_tensor_parallel = true needs GPUs that reach each other's memory; leave "
             "it at false"
         )
+    if not accelerated and (problem := cpu_problem(config)):
+        return problem
+    if problem := missing_torchao(config):
+        return problem
     file = degrees.pipeline_parallel_schedule_csv
     if degrees.pipeline_parallel_degree > 1 and file and not Path(file).is_file():
         return f"{setting_text(config, 'parallelism.pipeline_parallel_schedule_csv')} is not a file here"

@@ -9,9 +9,9 @@ from elastic_train.config.legacy_schema import (
     ExperimentalConfig,
     FaultToleranceConfig,
     MemoryEstimationConfig,
-    QuantizeConfig,
 )
 from elastic_train.config.model.schema import ModelConfig
+from elastic_train.config.quantize_schema import QuantizeConfig
 from elastic_train.config.scheduler.schema import SchedulerConfig
 from elastic_train.config.section import (
     Count,

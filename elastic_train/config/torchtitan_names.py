@@ -42,7 +42,10 @@ def _fused(value: Any) -> Any:
     return {True: "fused", False: "foreach"}[value] if isinstance(value, bool) else value
 
 
-_LOW_PRECISION = "leave it out, as low-precision training such as float8 is not available"
+def _float8_converter(value: Any) -> Any:
+    return ["quantize.linear.float8"] * value if isinstance(value, bool) else value
+
+
 _GONE = "leave it out, as torchtitan no longer has it"
 _SPLIT = "name the modules of each stage in parallelism.module_fqns_per_model_part"
 _MICROBATCHES = "set parallelism.pipeline_parallel_microbatch_size, the sequences in each and not their number"
@@ -81,6 +84,7 @@ RENAMED: Mapping[str, Renamed] = MappingProxyType(
         "checkpoint.initial_load_model_weights_only": Renamed("checkpoint.initial_load_model_only"),
         "checkpoint.last_save_model_weights_only": Renamed("checkpoint.last_save_model_only"),
         "checkpoint.model_weights_only": Renamed("checkpoint.last_save_model_only"),
+        "float8.enable_float8_linear": Renamed("model.converters", _float8_converter),
         **_moved("float8", "quantize.linear.float8", *_FLOAT8),
         "float8.moe_fqns_prototype": Renamed("quantize.grouped_mm.float8.fqns"),
         **_moved("mx", "quantize.linear.mx", "recipe_name", "filter_fqns", "mxfp8_dim1_cast_kernel_choice"),
@@ -115,9 +119,8 @@ REMOVED: Mapping[str, Removed] = MappingProxyType(
         "experimental.pipeline_parallel_microbatches": Removed(None, _MICROBATCHES),
         "experimental.custom_model_path": Removed("", "leave it out, as only elastic_train's own models are trained"),
         "checkpoint.interval_type": Removed("steps", "leave it out, as checkpoint.interval counts training steps"),
-        "float8.enable_float8_linear": Removed(False, _LOW_PRECISION),
-        "float8.force_recompute_fp8_weight_in_bwd": Removed(False, _LOW_PRECISION),
-        "mx.use_fp8_dim1_cast_triton_kernel": Removed(ANY, _LOW_PRECISION),
+        "float8.force_recompute_fp8_weight_in_bwd": Removed(ANY, _GONE),
+        "mx.use_fp8_dim1_cast_triton_kernel": Removed(ANY, _GONE),
     }
 )
 

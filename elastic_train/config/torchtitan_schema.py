@@ -171,6 +171,9 @@ class ParallelismConfig:
     fsdp_reshard_after_forward: Literal["default", "always", "never"] = "default"
     """Whether gathered parameters are freed after the forward pass; default: where it pays."""
 
+    enable_fsdp_symm_mem: bool = False
+    """FSDP's collectives use symmetric memory. Of NVIDIA's GPUs it needs an H100 or newer."""
+
     tensor_parallel_degree: PositiveInt = 1
     """Ranks that share each layer's matrices."""
 
@@ -224,8 +227,9 @@ class ParallelismConfig:
     expert_tensor_parallel_degree: PositiveInt = 1
     """Ranks that share each expert's matrices."""
 
-    expert_parallel_comm_backend: Literal["standard", "deepep"] = "standard"
-    """How tokens travel to experts."""
+    expert_parallel_comm_backend: Literal["standard", "deepep", "hybridep", "minimal_async_ep"] = "standard"
+    """How tokens travel to experts: by all-to-all, by DeepEP 2, by DeepEP's branch for NVLink 72, or by torchtitan's
+    own kernels in symmetric memory."""
 
 
 @section

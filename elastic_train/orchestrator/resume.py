@@ -15,10 +15,12 @@ from elastic_train.clock import SystemClock
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, to_toml
 from elastic_train.config.derived import global_step_tokens, learning_rate
 from elastic_train.config.engines import recorded_traits, resumable_engines_text
+from elastic_train.config.keys import value_text
 from elastic_train.config.live import with_settings
 from elastic_train.config.mixture import training_sources
 from elastic_train.config.model.schema import continuing, model_in
 from elastic_train.config.optimizer_checks import resumed_optimizer
+from elastic_train.config.quantization import converters_of
 from elastic_train.data.run_data import DATA_FILE
 from elastic_train.orchestrator.resume_candidates import (
     checkpoint_folder,
@@ -315,6 +317,7 @@ def resume_notes(
         *_averaging_notes(config, checkpoint),
         *_interval_notes(config, checkpoint),
         *_schedule_notes(config, checkpoint),
+        *_precision_notes(config, checkpoint),
         *_staying_notes(
             [folder for folder in folders if folder.resolve() not in pruned_folders and step_folders(folder)]
         ),
@@ -392,6 +395,15 @@ def _schedule_notes(config: RunConfig, checkpoint: Checkpoint) -> Iterator[str]:
     if new_lr > old_lr and step >= config.lr_scheduler.warmup_steps:
         note += ". The loss may rise at first; lower optimizer.lr for a smaller jump"
     yield note
+
+
+def _precision_notes(config: RunConfig, checkpoint: Checkpoint) -> Iterator[str]:
+    """A checkpoint is the same with any converter, so a resume may change them."""
+    folder = resumed_run(checkpoint.path)
+    if folder is None or (old_config := config_in(folder)) is None:
+        return
+    if (old := converters_of(old_config)) != (new := converters_of(config)):
+        yield f"model.converters was {value_text(old)}, and is {value_text(new)} from now on"
 
 
 def _staying_notes(folders: list[Location]) -> Iterator[str]:

@@ -43,7 +43,9 @@ from elastic_train.replica.rank_setup import check_vocabulary, set_environment
 from elastic_train.replica.sync_events import SyncEvents
 from elastic_train.replica.titan.comm_traces import defer_traces_folder
 from elastic_train.replica.titan.garbage import GarbageCollector
+from elastic_train.replica.titan.gpu_kernels import backend_notes
 from elastic_train.replica.titan.padding import PaddingTrainer
+from elastic_train.replica.titan.quantization import quantization_notes
 from elastic_train.replica.titan.step_metrics import logging_rank
 from elastic_train.replica.titan.step_parts import StepParts
 from elastic_train.replica.titan.throw_away_step import builds_slowly, throw_away_step
@@ -151,6 +153,8 @@ class ElasticTrainer(PaddingTrainer):
             tokenizer_size=self.tokenizer.get_vocab_size(),
             model_size=self.model_config.vocab_size,
         )
+        for note in (*backend_notes(config), *quantization_notes(config, self.model_config)):
+            self.context.sync_events.note_once(note, self.context.schedule.first, note)
         self.loop = TrainingLoop(self, engine_builder, events=events, drain_request=drain_request)
 
     # torchtitan keeps these two on the trainer. Here they are part of the state, which heals and resumes replace.

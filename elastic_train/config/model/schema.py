@@ -18,7 +18,6 @@ from elastic_train.config.section import (
     NonNegative,
     Positive,
     PositiveInt,
-    Strings,
     section,
 )
 
@@ -62,6 +61,10 @@ MINOR_KEYS = (
 """Those that change a model's results, but not the shapes of its weights."""
 CARRIED_KEYS = ("load_balance_coeff", "mask_documents", "hf_config", "generation_config", "unused_tensors_path")
 """No sizes, but they too stay with a model from one run to the next."""
+Converter = Literal[
+    "quantize.linear.float8", "quantize.grouped_mm.float8", "quantize.linear.mx", "quantize.grouped_mm.mx",
+    "float8", "mx",
+]  # fmt: skip
 TRANSFORMERS = "transformers"
 MOST_POSITIONS = 1 << 24
 _TITLES = {"llama3": "Llama 3", "qwen3": "Qwen 3", "deepseek_v3": "DeepSeek V3", "gpt_oss": "gpt-oss"}
@@ -86,11 +89,16 @@ class ModelConfig:
     tokenizer_path: str | None = None
     """Old name of model.hf_assets_path."""
 
-    converters: Strings = ()
-    """Rewrites of the model's layers, such as float8."""
+    converters: Annotated[tuple[Converter, ...], Field(strict=False)] = ()
+    """Which matrix products are computed in low precision, each named by the table with its settings. "float8" and "mx"
+    are older names. It needs torchao, which the extra float8 installs."""
 
     print_after_conversion: bool = False
-    """Print the model once its converters have run."""
+    """Write the converted model into each rank's log."""
+
+    attn_backend: Literal["flex", "flex_flash", "varlen"] = "flex"
+    """The attention's kernel: flex attention in Triton, flex attention by FlashAttention 4, or FlashAttention for
+    sequences of variable length. All keep attention inside each packed document."""
 
     dim: PositiveInt | None = None
     """Width of the model. The widths of heads, feed-forward layers and experts follow it unless they are set."""

@@ -3,6 +3,8 @@
 - ``translate``: converts a run's config to torchtitan's
 - ``families``: torchtitan's config of a model, from its shape
 - ``cpu_kernels``: attention and experts that train on a CPU
+- ``gpu_kernels``: the attention and the experts' exchange that the config chooses, if this host has them
+- ``quantization``: float8 and MXFP8, by torchtitan's converters
 - ``models``: a model for this device, and its random initial weights
 - ``pipelines``: patches of torch that only a pipeline needs
 - ``loss``: cross-entropy, or the user's loss

@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, fields, replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -30,10 +30,22 @@ from elastic_train.config.model.flavors import FLAVORS, Shape
 Initialisers = dict[str, Callable[..., Any]]
 
 
-def family_spec(shape: Shape) -> ModelSpec:
+class Backends(NamedTuple):
+    """torchtitan's names of the kernels that a user can choose."""
+
+    attention: str = "flex"
+    """The default of gpt-oss, varlen, needs FlashAttention 3 or 4 on an H100 or newer."""
+    exchange: str = "standard"
+    """Of the tokens between the ranks of expert parallelism."""
+
+
+DEFAULT_BACKENDS = Backends()
+
+
+def family_spec(shape: Shape, backends: Backends = DEFAULT_BACKENDS) -> ModelSpec:
     """Return the family's spec with a model of this shape, and with torchtitan's kernels for accelerators."""
     registry, build = _FAMILIES[shape.family]
-    model = build(shape)
+    model = build(shape, backends)
     for _, norm, _, _ in model.traverse(RMSNorm.Config):
         norm.eps = shape.norm_eps
     flavor = next((name for name, known in FLAVORS[shape.family].items() if known == shape), "custom")
@@ -65,12 +77,14 @@ def _yarn(shape: Shape) -> dict[str, Any]:
     return {"max_seq_len": shape.positions, "theta": shape.rope_theta, **scaling}
 
 
-def _llama3(shape: Shape) -> Any:
+def _llama3(shape: Shape, backends: Backends) -> Any:
     # torchtitan has the factor of Llama 3.1 everywhere, and the weights of 1B and 3B are Llama 3.2's.
     scaling = {"scaling": "llama", "scaling_factor": shape.rope_factor} if shape.rope_factor != 1 else {}
     rope = ComplexRoPE.Config(dim=shape.head_dim, max_seq_len=shape.positions, theta=shape.rope_theta, **scaling)
     sizes = {"dim": shape.dim, "n_heads": shape.heads, "n_kv_heads": shape.kv_heads, "rope": rope}
-    layers = llama3._build_llama3_layers(n_layers=shape.layers, hidden_dim=shape.hidden, attn_backend="flex", **sizes)
+    layers = llama3._build_llama3_layers(
+        n_layers=shape.layers, hidden_dim=shape.hidden, attn_backend=backends.attention, **sizes
+    )
     linear, output = llama3._LINEAR_INIT, llama3._output_linear_init(shape.dim)
     if shape.head_dim * shape.heads != shape.dim:
         for layer in layers:
@@ -110,19 +124,19 @@ class TemperedRoPE(CosSinRoPE):
         return cache
 
 
-def _qwen3(shape: Shape) -> Any:
+def _qwen3(shape: Shape, backends: Backends) -> Any:
     rope = CosSinRoPE.Config(dim=shape.head_dim, **_yarn(shape))
     if shape.rope_factor > 1:
         original = round(shape.positions / shape.rope_factor)
         rope = TemperedRoPE.Config(dim=shape.head_dim, original_seq_len=original, **_yarn(shape))
     sizes = {"n_layers": shape.layers, "dim": shape.dim, "n_heads": shape.heads, "n_kv_heads": shape.kv_heads}
-    attention = {"head_dim": shape.head_dim, "attn_backend": "flex", "rope": rope}
+    attention = {"head_dim": shape.head_dim, "attn_backend": backends.attention, "rope": rope}
     if shape.experts:
         layers = qwen3._build_qwen3_moe_layers(
             moe_hidden_dim=shape.expert_hidden,
             num_experts=shape.experts,
             top_k=shape.top_k,
-            moe_comm_backend="standard",
+            moe_comm_backend=backends.exchange,
             **sizes,
             **attention,
         )
@@ -152,7 +166,7 @@ class BestExpertRouter(TokenChoiceTopKRouter):
         return groups.masked_fill(is_left_out.unsqueeze(-1), -math.inf).flatten(-2)
 
 
-def _deepseek_v3(shape: Shape) -> Any:
+def _deepseek_v3(shape: Shape, backends: Backends) -> Any:
     layers = deepseek_v3._build_dsv3_layers(
         n_layers=shape.layers,
         n_dense_layers=shape.dense_layers,
@@ -174,8 +188,8 @@ def _deepseek_v3(shape: Shape) -> Any:
         router_num_limited_groups=shape.limited_groups if shape.expert_groups else None,
         router_route_scale=shape.route_scale,
         router_route_norm=shape.route_norm,
-        attn_backend="flex",
-        moe_comm_backend="standard",
+        attn_backend=backends.attention,
+        moe_comm_backend=backends.exchange,
         non_blocking_capacity_factor=None,
         rope=ComplexRoPE.Config(dim=shape.rope_head_dim, **_yarn(shape)),
     )
@@ -204,7 +218,7 @@ class SharedBiasLinear(ScaledBiasRowwiseLinear):
         return nn.functional.linear(input, weight, bias)
 
 
-def _gpt_oss(shape: Shape) -> Any:
+def _gpt_oss(shape: Shape, backends: Backends) -> Any:
     rope = CosSinRoPE.Config(dim=shape.head_dim, truncate=False, **_yarn(shape))
     layers = gpt_oss._build_gptoss_layers(
         dim=shape.dim,
@@ -213,8 +227,8 @@ def _gpt_oss(shape: Shape) -> Any:
         num_experts=shape.experts,
         top_k=shape.top_k,
         load_balance_coeff=1e-3,
-        attn_backend="flex",
-        moe_comm_backend="standard",
+        attn_backend=backends.attention,
+        moe_comm_backend=backends.exchange,
         rope=rope,
     )
     for number, layer in enumerate(layers):
@@ -222,8 +236,7 @@ def _gpt_oss(shape: Shape) -> Any:
         layer.attention = gpt_oss._make_gptoss_attn_config(
             dim=shape.dim,
             layer_id=number,
-            # Its default, varlen, needs FlashAttention 3 or 4 on an H100 or newer.
-            attn_backend="flex",
+            attn_backend=backends.attention,
             n_heads=shape.heads,
             n_kv_heads=shape.kv_heads,
             head_dim=shape.head_dim,
@@ -239,7 +252,7 @@ def _gpt_oss(shape: Shape) -> Any:
     return gpt_oss.GptOssModel.Config(**_decoder_fields(layers, shape, embedding=embedding, output=output))
 
 
-_FAMILIES: dict[str, tuple[Callable[[str], ModelSpec], Callable[[Shape], Any]]] = {
+_FAMILIES: dict[str, tuple[Callable[[str], ModelSpec], Callable[[Shape, Backends], Any]]] = {
     "llama3": (llama3.model_registry, _llama3),
     "qwen3": (qwen3.model_registry, _qwen3),
     "deepseek_v3": (deepseek_v3.model_registry, _deepseek_v3),

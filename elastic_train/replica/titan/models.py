@@ -35,7 +35,7 @@ from torchtitan.protocols.module import Module
 
 from elastic_train.config.model.flavors import Shape
 from elastic_train.replica.titan.cpu_kernels import mask_documents, use_cpu_kernels
-from elastic_train.replica.titan.families import family_spec
+from elastic_train.replica.titan.families import DEFAULT_BACKENDS, Backends, family_spec
 from elastic_train.replica.titan.padding import count_without_padding
 from elastic_train.tensors.shards import local
 
@@ -48,7 +48,12 @@ _CONSTANT: tuple[Initialiser, ...] = (nn.init.ones_, nn.init.zeros_, skip_param_
 
 
 def model_spec(
-    shape: Shape, *, seed: int | None = 0, balance_step: float | None = None, masks_documents: bool = False
+    shape: Shape,
+    *,
+    seed: int | None = 0,
+    balance_step: float | None = None,
+    masks_documents: bool = False,
+    backends: Backends = DEFAULT_BACKENDS,
 ) -> ModelSpec:
     """Return the model of a shape, ready for this process's device.
 
@@ -57,7 +62,7 @@ def model_spec(
         balance_step: ``model.load_balance_coeff``; None: torchtitan's.
         masks_documents: on a CPU too.
     """
-    spec = family_spec(shape)
+    spec = family_spec(shape, backends)
     on_cpu = titan_fixes.DEVICE.kind == "cpu"
     if on_cpu:
         use_cpu_kernels(spec.model)

@@ -21,7 +21,7 @@ from torchtitan.protocols.model_spec import ModelSpec
 from torchtitan.tools.profiler import Profiler
 from torchtitan.trainer import Trainer
 
-from elastic_train.config import ActivationCheckpointConfig, ConfigError, ModelConfig, RunConfig
+from elastic_train.config import ActivationCheckpointConfig, ConfigError, RunConfig
 from elastic_train.config.accelerator_limits import gpu_compiler
 from elastic_train.config.derived import init_timeout_s, loss_chunks
 from elastic_train.config.model.schema import is_wrapped, shape_of
@@ -31,10 +31,12 @@ from elastic_train.data.host_cache.corpus import tokenizer_folder
 from elastic_train.data.host_cache.preparation import ensure_tokenizer
 from elastic_train.data.loader import held_out_loader, training_loader
 from elastic_train.data.run_data import RunData
+from elastic_train.replica.titan.gpu_kernels import choose_backends, uses_symmetric_memory
 from elastic_train.replica.titan.loss import SummedLoss
 from elastic_train.replica.titan.lr_schedule import LRSchedule
 from elastic_train.replica.titan.models import model_spec
 from elastic_train.replica.titan.optimizers import InnerOptimizers
+from elastic_train.replica.titan.quantization import quantized
 from elastic_train.replica.titan.step_metrics import StepMetrics
 from elastic_train.replica.wrapped.model import wrapped_spec
 
@@ -76,7 +78,7 @@ def translate(
     training, parallelism, on_cpu = config.training, config.parallelism, titan_fixes.DEVICE.kind == "cpu"
     if problem := machine_problem(config, accelerated=not on_cpu):
         raise ConfigError(problem)
-    spec = _spec(config.model, seed=(config.debug.seed or 0) if new_weights else None, roles_by_place=roles_by_place)
+    spec = _spec(config, seed=(config.debug.seed or 0) if new_weights else None, roles_by_place=roles_by_place)
     if on_cpu and training.mixed_precision_param != "float32":
         logger.info("training in float32: bfloat16 has no fast kernels on a CPU")
     loss = SummedLoss.Config(global_vocab_size=spec.model.vocab_size, function=training.loss)
@@ -142,12 +144,18 @@ def translate(
     )
 
 
-def _spec(model: ModelConfig, *, seed: int | None, roles_by_place: bool) -> ModelSpec:
+def _spec(config: RunConfig, *, seed: int | None, roles_by_place: bool) -> ModelSpec:
+    model = config.model
     if is_wrapped(model):
         return wrapped_spec(model, seed=seed, roles_by_place=roles_by_place)
-    return model_spec(
-        shape_of(model), seed=seed, balance_step=model.load_balance_coeff, masks_documents=bool(model.mask_documents)
+    spec = model_spec(
+        shape_of(model),
+        seed=seed,
+        balance_step=model.load_balance_coeff,
+        masks_documents=bool(model.mask_documents),
+        backends=choose_backends(config),
     )
+    return quantized(spec, config)
 
 
 def _tokenizer(config: RunConfig, data: RunData | None) -> Path:
@@ -161,6 +169,7 @@ def _parallelism(config: RunConfig) -> ParallelismConfig:
     titan_keys = {field.name for field in dataclasses.fields(ParallelismConfig)}
     settings = {key: value for key, value in _fields(parallelism).items() if key in titan_keys}
     settings["context_parallel_load_balancer"] = parallelism.context_parallel_load_balancer or None
+    settings["enable_fsdp_symm_mem"] = uses_symmetric_memory(config)
     if parallelism.pipeline_parallel_degree > 1:
         from elastic_train.replica.titan.pipelines import prepare_pipeline
 

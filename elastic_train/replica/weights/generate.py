@@ -10,6 +10,7 @@ from elastic_train.data.tokenization.chat_template import ANSWER, QUESTION, Chat
 from elastic_train.data.tokenization.template_habits import TemplateHabits
 from elastic_train.data.tokenization.tokenizer import stored_template
 from elastic_train.device import detect
+from elastic_train.process_setup import quiet_torchao
 
 
 def generate(
@@ -31,6 +32,7 @@ def generate(
             "--chat needs a chat template, but the model's tokenizer has none: leave out --chat to continue the prompt "
             "as plain text"
         )
+    quiet_torchao()
     from safetensors import SafetensorError
     from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer, TextStreamer, set_seed
     from transformers.utils.logging import disable_progress_bar
