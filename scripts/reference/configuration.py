@@ -61,7 +61,11 @@ torchtitan 0.3 has Python functions in place of TOML files. They are not run her
 | `profiler.*`, `validator.*` | `profiling.*`, `validation.*` |
 | `training.*`, `lr_scheduler.*`, `parallelism.*`, `checkpoint.*` | the same names, if they are listed above |
 | `metrics.*`, `compile.*`, `comm.*`, `debug.*` | the same names, if they are listed above |
-| `loss`, `tokenizer`, `override`, converters | none: leave them out |
+| `attn_backend`, `moe_comm_backend` | `model.attn_backend`, `parallelism.expert_parallel_comm_backend` |
+| `Float8LinearConverter` | `"quantize.linear.float8"` in `model.converters`; its default is `recipe_name = "rowwise"` |
+| `Float8GroupedExpertsConverter` | `"quantize.grouped_mm.float8"` in `model.converters` |
+| `MXFP8LinearConverter`, `MXFP8GroupedExpertsConverter` | `"quantize.linear.mx"`, `"quantize.grouped_mm.mx"` there |
+| `loss`, `tokenizer`, `override`, other converters | none: leave them out |
 | torchrun's `--nproc_per_node` | `orchestrator.procs_per_replica` |"""
 
 _SHORTER_WORDS = {

@@ -7,6 +7,13 @@ from typing import Any
 
 from scripts.testbed.simulated_device.machine import SimulatedMachine
 
+PLAIN_FLOAT8 = "plain float8"
+EMULATED_FLOAT8 = {
+    "model.converters": '["quantize.linear.float8"]',
+    "quantize.linear.float8.emulate": "true",
+    "quantize.linear.float8.filter_fqns": '["output"]',
+}
+"""What the ranks with ``PLAIN_FLOAT8`` do, in the keys of a user."""
 PIPELINE = {"parallelism.pipeline_parallel_degree": "2", "training.local_batch_size": "4"}
 LAYOUTS: dict[str, tuple[int, dict[str, str]]] = {
     "one rank": (1, {"training.local_batch_size": "4"}),

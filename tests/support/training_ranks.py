@@ -4,6 +4,8 @@ The layouts come as JSON on the standard input, ``[[ranks, flags], ...]``. A lin
 and gradient norms of the inner steps, and the loss of an evaluation between them. Ranks that begin with a joiner's
 throw-away step also give the tokens of each expert in it, and fail if an inner step compiles again.
 
+A layout with the flag ``PLAIN_FLOAT8`` trains with torchtitan's own trainer and its own converter.
+
 A model with experts gets padded sequences. Its ranks also give the last layer's bias, which shows what was counted.
 """
 
@@ -37,7 +39,9 @@ from elastic_train.replica.titan.throw_away_step import throw_away_step
 from elastic_train.replica.titan.translate import translate
 from elastic_train.replica.training_state import load_moments, moments
 from elastic_train.tensors.shards import local
+from tests.support.layouts import PLAIN_FLOAT8
 from tests.support.paths import CONFIGS
+from tests.support.plain_float8 import plain_float8_trainer
 
 CONFIG = CONFIGS / "llama3_tiny.toml"
 STEPS = 3
@@ -91,8 +95,10 @@ def train(rank: int, ranks: int, flags: Mapping[str, str], store: str, results: 
     dist.init_process_group(titan_fixes.DEVICE.backend, store=meeting, rank=rank, world_size=ranks, timeout=timeout)
     given = {"orchestrator.replicas": "1", "orchestrator.procs_per_replica": str(ranks), "debug.seed": "7"}
     validation = {"validation.enable": "true", "validation.dataset": "stdlib", "validation.steps": "1"}
-    config = load_config(CONFIG, given | validation | flags, {}).config
-    trainer = PaddingTrainer(translate(config, slot=0, run_dir=Path(store).parent))
+    settings = {key: value for key, value in flags.items() if key != PLAIN_FLOAT8}
+    config = load_config(CONFIG, given | validation | settings, {}).config
+    translated = translate(config, slot=0, run_dir=Path(store).parent)
+    trainer = plain_float8_trainer(translated) if PLAIN_FLOAT8 in flags else PaddingTrainer(translated)
     adapt_compiler(trainer.model_parts, config)
     logged: dict[str, list[Any]] = {"losses": [], "grad_norms": [], "evaluated": []}
     joins = ranks > 1 or config.compile.enable

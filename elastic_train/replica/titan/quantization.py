@@ -166,8 +166,9 @@ def _convert_experts(model: Any, config: RunConfig, name: str) -> None:
 def _require_mx_kernels(name: str) -> None:
     """Raise ImportError for the kernels that torchao would miss only in the first step."""
     from torchao.prototype.moe_training.kernels.mxfp8.cute_utils import _missing_cutedsl_runtime_packages
+    from torchao.prototype.moe_training.kernels.mxfp8.quant import _has_cuda_dispatch_kernel
 
-    if not torch._C._dispatch_has_kernel_for_dispatch_key("torchao::mxfp8_quantize", "CUDA"):
+    if not _has_cuda_dispatch_kernel("torchao::mxfp8_quantize"):
         raise ImportError(f"torchao's kernels for MXFP8 do not load: install its build for CUDA {torch.version.cuda}")
     if name == MX_EXPERTS and (missing := _missing_cutedsl_runtime_packages()):
         raise ImportError(f"torchao's kernels need further packages: install {', '.join(missing)} on every host")

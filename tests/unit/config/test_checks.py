@@ -545,8 +545,6 @@ def test_compatible_values_are_accepted(flags):
 ON = {
     "job.config_file": "other.toml",
     "job.custom_config_module": "my.module",
-    "model.converters": '["quantize.linear.float8"]',
-    "model.print_after_conversion": "true",
     "optimizer.early_step_in_backward": "true",
     "training.dataloader.num_workers": "2",
     "training.dataloader.persistent_workers": "true",

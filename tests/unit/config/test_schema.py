@@ -62,7 +62,8 @@ def test_a_file_with_every_torchtitan_key_at_its_default_loads(titan_defaults, t
 def test_torchtitans_llama3_8b_file_loads_unchanged():
     loaded = load_config(DATA / "torchtitan_llama3_8b.toml", {}, {})
     assert loaded.notes == (
-        "set, but not in force: quantize.linear.float8.filter_fqns (model.converters names no converter); "
+        "set, but not in force: quantize.linear.float8.filter_fqns "
+        '(only with "quantize.linear.float8" in model.converters); '
         "validation.freq, validation.steps (only with validation.enable = true)",
     )
     assert loaded.config.model.flavor == "8B"

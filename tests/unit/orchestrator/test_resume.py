@@ -256,6 +256,13 @@ def test_a_run_that_averages_gradients_is_told_how_to_keep_its_batch(make_run, c
     assert f"a step had 6 sequences over all replicas, and {advice}" in notes
 
 
+def test_a_resume_may_change_the_converters_and_says_so(make_run, config):
+    float8 = changed(config, "model", converters=("float8",))
+    run = make_run("run", [50], config=float8)
+    note = 'model.converters was ["quantize.linear.float8"], and is [] from now on'
+    assert set(resumption(config, run).notes) - set(resumption(float8, run).notes) == {note}
+
+
 def test_a_run_that_has_changed_to_diloco_is_told_how_to_go_back(make_run, config):
     both = changed(config, "diloco", averaging="gradients", gradient_steps=20)
     note = resumption(both, make_run("run", [50], config=both)).notes[1]

@@ -51,7 +51,7 @@ def test_each_key_has_a_row_or_is_listed_as_unsupported():
     with_row = {path for path, key in keys().items() if key.field in row_names(section(page, f"[{key.section}]"))}
 
     assert with_row == keys().keys() - unsupported
-    assert {"model.converters", "checkpoint.async_mode", "quantize.linear.mx.recipe_name"} <= unsupported
+    assert {"comm.mode", "checkpoint.async_mode", "quantize.linear.mx.recipe_name"} <= unsupported
     # With fault_tolerance.enable it must be set, so a user needs its row.
     assert "fault_tolerance.semi_sync_method" in with_row
     assert "## [quantize" not in page
