@@ -10,6 +10,7 @@ from pathlib import Path
 
 import elastic_train
 from elastic_train.config.keys import sections
+from elastic_train.config.quantization import CONVERTERS, names_key
 
 PACKAGE = Path(elastic_train.__file__).parent
 # These judge, plan, show or translate a config, and run nothing by it. What the schema derives is used elsewhere.
@@ -22,6 +23,8 @@ READS_FOR_OTHERS = (
 )
 # People read it in the run's folder.
 RECORDED = {"job.description": frozenset({"config.toml"})}
+# It computes their names.
+BY_CONVERTER = {names_key(converter): frozenset({"replica/titan/quantization.py"}) for converter in CONVERTERS}
 
 Names = Mapping[str, set[str]]
 
@@ -35,7 +38,7 @@ def readers() -> dict[str, frozenset[str]]:
         if "onfig" in text and (name in READS_FOR_OTHERS or not name.startswith(NOT_READERS)):
             for key in _read_in(list(ast.walk(ast.parse(text)))):
                 modules[key].add(name)
-    return {key: frozenset(names) for key, names in modules.items()} | RECORDED
+    return {key: frozenset(names) for key, names in modules.items()} | RECORDED | BY_CONVERTER
 
 
 def _read_in(nodes: list[ast.AST]) -> Iterator[str]:

@@ -47,7 +47,7 @@ _MX_GROUP_ROWS = 128
 """What torchtitan's own configs pad an expert's tokens to. Its default is too little for the kernels of a B200."""
 
 
-def quantized(spec: ModelSpec, config: RunConfig) -> ModelSpec:
+def apply_converters(spec: ModelSpec, config: RunConfig) -> ModelSpec:
     """Apply ``model.converters`` to the spec's model, and return the spec for it.
 
     Raises:

@@ -36,7 +36,7 @@ from elastic_train.replica.titan.loss import SummedLoss
 from elastic_train.replica.titan.lr_schedule import LRSchedule
 from elastic_train.replica.titan.models import model_spec
 from elastic_train.replica.titan.optimizers import InnerOptimizers
-from elastic_train.replica.titan.quantization import quantized
+from elastic_train.replica.titan.quantization import apply_converters
 from elastic_train.replica.titan.step_metrics import StepMetrics
 from elastic_train.replica.wrapped.model import wrapped_spec
 
@@ -155,7 +155,7 @@ def _spec(config: RunConfig, *, seed: int | None, roles_by_place: bool) -> Model
         masks_documents=bool(model.mask_documents),
         backends=choose_backends(config),
     )
-    return quantized(spec, config)
+    return apply_converters(spec, config)
 
 
 def _tokenizer(config: RunConfig, data: RunData | None) -> Path:

@@ -80,7 +80,7 @@ def others(path: str) -> list[Any]:
     elif get_origin(kind) is tuple or get_origin(get_args(kind)[0] if get_args(kind) else None) is tuple:
         nested = "arrays of" in key.wanted
         choices = get_args(get_args(kind)[0]) if get_origin(get_args(kind)[0]) is Literal else ("layers.0",)
-        candidates = [(choices[:1],) if nested else choices[:1]]
+        candidates = [((choice,),) if nested else (choice,) for choice in choices]
     else:
         candidates = {bool: [True, False], int: [2, 1, 0], float: [0.5, 0.25, 1.0], str: ["other"]}[kind]
     return [value for value in candidates if value != key.default]

@@ -54,7 +54,7 @@ def test_each_key_has_a_row_or_is_listed_as_unsupported():
     assert {"comm.mode", "checkpoint.async_mode", "quantize.linear.mx.recipe_name"} <= unsupported
     # With fault_tolerance.enable it must be set, so a user needs its row.
     assert "fault_tolerance.semi_sync_method" in with_row
-    assert "## [quantize" not in page
+    assert "## [memory_estimation" not in page
 
 
 @pytest.mark.parametrize(

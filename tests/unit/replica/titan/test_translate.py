@@ -132,7 +132,7 @@ def test_keys_that_torchtitan_no_longer_has_are_refused_or_without_effect() -> N
     gone = {field.name for field in dataclasses.fields(ParallelismConfig)} - {
         field.name for field in dataclasses.fields(TitanParallelism)
     }
-    elsewhere = {"enable_async_tensor_parallel"}
+    elsewhere = {"enable_async_tensor_parallel", "expert_parallel_comm_backend"}
     without_effect = {key for key, rule in TABLE.items() if rule.when is NEVER}
 
     assert {f"parallelism.{name}" for name in gone - elsewhere} <= UNSUPPORTED.keys() | without_effect
