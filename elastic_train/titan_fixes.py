@@ -77,7 +77,7 @@ def _import_converters_without_torchao() -> None:
 
     That starts the driver, which no fork of the process could then use. So the fork server must not import it.
     """
-    is_hidden = sys.modules.setdefault("torchao", None) is None  # type: ignore[arg-type,comparison-overlap]
+    is_hidden = sys.modules.setdefault("torchao", None) is None  # type: ignore[arg-type]
     try:
         import_module("torchtitan.components.quantization")
     finally:

@@ -35,7 +35,7 @@ _FORMER_NAMES = {
 
 def converters_of(config: RunConfig) -> list[str]:
     """Return the converters in force, by their present names. "float8" and "mx" take experts only if some are named."""
-    names = set(config.model.converters)
+    names = set[str](config.model.converters)
     for old, linear, experts in zip(("float8", "mx"), OF_LINEAR, OF_EXPERTS, strict=True):
         if old in names:
             names |= {linear, experts} if names_for(config, experts) else {linear}

@@ -66,7 +66,7 @@ def apply_converters(spec: ModelSpec, config: RunConfig) -> ModelSpec:
         try:
             (_convert_linear if name in OF_LINEAR else _convert_experts)(spec.model, config, name)
         except (ImportError, ValueError) as error:
-            device = torch.cuda.get_device_name() if titan_fixes.DEVICE.kind != "cpu" else "a CPU"
+            device = torch.cuda.get_device_name() if torch.cuda.is_available() else "a CPU"
             raise ConfigError(f'"{name}" in model.converters does not work with {device}: {error}') from error
 
     def parallelize(model: nn.Module, **settings: Any) -> nn.Module:
