@@ -335,7 +335,7 @@ _LOSS_POINT_FIELDS = (
 _is_count = _integer(0, 2**63 - 1)
 _is_slot = _integer(0, REPLICA_LIMIT - 1)
 _is_time = _number(0, 1e10)
-_MEASURES = ("loss", "usual_loss", "grad_norm", "lr", "tps")
+_MEASURES = ("loss", "usual_loss", "grad_norm", "lr", "tps", "tflops", "mfu")
 _REQUIRED = {"events.jsonl": ("t", "event"), "metrics.jsonl": ("t", "replica", "step")}
 
 _NAMES_BY_CHECK: Mapping[Check, str] = {

@@ -27,7 +27,7 @@ from elastic_train.observe.status import controller_line, find_run, read_control
 from elastic_train.observe.summary import summary_lines
 from elastic_train.observe.terminal import Output, make_console, printable
 from elastic_train.run_state import lineage
-from elastic_train.run_state.records import number
+from elastic_train.run_state.records import SPEED, number
 from elastic_train.run_state.run_log import RunLog, load_state_before_tail
 from elastic_train.run_state.state import RunState
 from elastic_train.run_state.timeline import SteadyTime
@@ -43,7 +43,7 @@ _STEP_LINE_S = 10.0
 """Seconds between two plain lines about steps, unless the view is verbose."""
 _ONE_LINE_BACK = Control((ControlType.CURSOR_UP, 1), (ControlType.ERASE_IN_LINE, 2))
 # Lines of the view besides the replica rows: heading, bar, figures, table header, blank lines.
-_OTHER_LINES = _MESSAGE_LINES + 11
+_OTHER_LINES = _MESSAGE_LINES + 12
 
 _POLL_S = 0.25
 
@@ -263,6 +263,8 @@ def step_line(record: Record, run_state: RunState) -> str:
         figures.append(f"{vocabulary.RATE}: {tps * run_state.procs_per_replica:,.0f}")
     if record.get("memory_bytes"):
         figures.append(f"memory: {messages.size(record['memory_bytes'])}")
+    speed = messages.speed({name: number(record, name) for name in SPEED})
+    figures += [f"{name}: {text}" for name, text in speed.items()]
     return "  ".join(figures)
 
 

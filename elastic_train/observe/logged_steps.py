@@ -24,6 +24,7 @@ class LoggedStep(NamedTuple):
     grad_norm: float | None = None
     lr: float | None = None
     memory_bytes: float | None = None
+    mfu: float | None = None
 
 
 FIGURES = LoggedStep._fields[2:]

@@ -139,6 +139,20 @@ def rate(tokens_per_s: float) -> str:
     return f"{tokens_per_s:,.0f} {RATE}"
 
 
+def speed(figures: Mapping[str, float | None]) -> dict[str, str]:
+    """Format those of `tps`, `tflops` and `mfu` that are known, with the digits of torchtitan's console."""
+    forms = {"tps": "{:,.0f}", "tflops": "{:,.2f}", "mfu": "{:.2f}%"}
+    known = {name: form.format(figures[name]) for name, form in forms.items() if figures.get(name) is not None}
+    # A toy model has no tflops to speak of.
+    return {name: text for name, text in known.items() if text != "0.00"}
+
+
+def device_speed(figures: Mapping[str, float | None]) -> str:
+    """Return `per device: tps 6,590, tflops 381.56, mfu 38.58%`; empty if none of them is known."""
+    known = ", ".join(f"{name} {text}" for name, text in speed(figures).items())
+    return known and f"per device: {known}"
+
+
 def size(count: int) -> str:
     """Format bytes in decimal units, as network links are measured."""
     value = float(count)

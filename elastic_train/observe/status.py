@@ -197,6 +197,7 @@ def present(run_state: RunState, controller: Controller | None, now: float | Non
             "tokens_planned": run_state.tokens_planned,
             "tokens_due": run_state.tokens_planned_until(run_state.committed_step),
             "tokens_per_s": run_state.tokens_per_s,
+            **run_state.speed,
             "wall_s": run_state.wall_s(now),
             "time_left_s": run_state.time_left_s(now),
             "efficiency": run_state.efficiency(now),

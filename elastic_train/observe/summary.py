@@ -65,8 +65,7 @@ def _outcome(run_state: RunState) -> list[str]:
     if shown := messages.tokens_trained(run_state):
         lines.append(shown + _skipped_steps(run_state))
     lines += data_use.lines(run_state)
-    if figures := messages.training_figures(run_state):
-        lines.append(figures)
+    lines += filter(None, [messages.training_figures(run_state), messages.device_speed(run_state.speed)])
     return [*lines, *_times(run_state)]
 
 

@@ -64,6 +64,7 @@ def figures(run_state: RunState, now: float | None, sources: int | None = None) 
         lines[1] = ", ".join(filter(None, [f"training loss {run_state.losses.last:.4f}", lines[1]]))
     if now is not None and run_state.training_t is None and any(view.pids for view in run_state.replicas.values()):
         lines[1] = _STARTING if run_state.ended_t is None and not run_state.recoveries else ""
+    lines.append(messages.device_speed(run_state.speed))
     if run_state.started_t is not None:
         lines.append(f"started {messages.date_and_time(run_state.started_t)}")
     return [*filter(None, lines), *messages.requests(run_state, now), *data_use.lines(run_state, sources)]
@@ -97,6 +98,8 @@ def replicas(
         )
         shown = sorted(troubled_first[: max(1, limit)], key=lambda view: view.slot)
     rows = [_cells(view, conditions[view.slot], now) for view in shown]
+    if all(view.mfu is None for view in views):
+        without = (*without, "mfu")
     names = _fitting([{name: row[name] for name in row if name not in without} for row in rows], width)
     table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0), header_style="dim")
     for name in names:
@@ -133,6 +136,7 @@ def _fitting(rows: list[dict[str, Text]], width: int) -> list[str]:
 def _cells(view: ReplicaView, condition: vocabulary.ReplicaCondition, now: float | None) -> dict[str, Text]:
     """Return a replica's cells by column, the most important first."""
     sync, is_away = view.last_sync, condition.ink in ("down", DRAIN)
+    speed = {} if is_away else messages.speed({"tps": view.tps, "mfu": view.mfu})
     cells = {
         "restarts": str(view.incarnation),
         "step": str(view.step or "-"),
@@ -145,6 +149,8 @@ def _cells(view: ReplicaView, condition: vocabulary.ReplicaCondition, now: float
         cells["last sync"] = "-" if sync is None else f"{messages.seconds(now - sync.t)} ago"
     cells |= {
         "waited": "-" if sync is None else messages.seconds(sync.wait_s),
+        "mfu": speed.get("mfu", "-"),
+        "tps": speed.get("tps", "-"),
         "grad norm": "-" if view.grad_norm is None else f"{view.grad_norm:.3g}",
     }
     named = {"replica": Text(str(view.slot)), "state": Text(condition.word, style=TERMINAL[condition.ink])}

@@ -15,6 +15,7 @@ from elastic_train.run_state.state import RunState
 
 RATE = "tokens/s"
 """The unit of throughput."""
+TPS = "tokens/s per device (tps)"
 
 ACTIVITIES: Mapping[str, str] = {
     "start": "starting",

@@ -218,6 +218,9 @@ class ReplicaView:
     """The latest measurement."""
     tps: float | None = None
     """Tokens per second of one rank."""
+    tflops: float | None = None
+    mfu: float | None = None
+    """In percent of the GPU's peak."""
     tokens_per_s: float | None = None
     """Tokens per second of all its ranks."""
     tokens: int = 0
@@ -246,6 +249,8 @@ class ReplicaView:
             memory_bytes=number(record, "memory_bytes"),
             resources=ResourceUse.of(record) if "host" in record else self.resources,
             tps=tps,
+            tflops=number(record, "tflops"),
+            mfu=number(record, "mfu"),
             tokens_per_s=None if tps is None else tps * ranks,
             tokens=record.get("tokens", self.tokens),
         )
@@ -270,6 +275,38 @@ class MeanAtStep:
     @property
     def mean(self) -> float | None:
         return self.total / self.count if self.count else None
+
+
+SPEED = ("tps", "tflops", "mfu")
+"""The speed of one device under torchtitan's names, as in metrics.jsonl."""
+
+
+@dataclass
+class MeanSpeed:
+    """The mean speed of a device over time. Each logged step counts for as long as it took."""
+
+    sums: dict[str, float] = field(default_factory=dict)
+    seconds: dict[str, float] = field(default_factory=dict)
+    latest: dict[int, tuple[int, int]] = field(default_factory=dict)
+    """The incarnation and the tokens in each replica's latest record."""
+
+    def add(self, record: Record) -> None:
+        """Count a record of metrics.jsonl. An incarnation's first has its start and its compilation, so does not."""
+        incarnation, tokens, tps = record.get("incarnation", 0), record.get("tokens", 0), number(record, "tps") or 0.0
+        incarnation_before, tokens_before = self.latest.get(record["replica"], (None, 0))
+        self.latest[record["replica"]] = (incarnation, tokens)
+        if not (incarnation == incarnation_before and tokens > tokens_before and tps > 0):
+            return
+        # Of all the replica's ranks. The records' times would also count evaluations, which torchtitan leaves out.
+        seconds = (tokens - tokens_before) / tps
+        for name in SPEED:
+            if (value := number(record, name)) is not None and math.isfinite(value):
+                self.sums[name] = self.sums.get(name, 0.0) + value * seconds
+                self.seconds[name] = self.seconds.get(name, 0.0) + seconds
+
+    @property
+    def means(self) -> dict[str, float | None]:
+        return {name: self.sums[name] / self.seconds[name] if name in self.sums else None for name in SPEED}
 
 
 @dataclass

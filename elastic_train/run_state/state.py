@@ -22,6 +22,7 @@ from elastic_train.run_state.records import (
     Fault,
     IncarnationKey,
     MeanAtStep,
+    MeanSpeed,
     QuorumRecord,
     Recovery,
     RecoveryTracker,
@@ -106,6 +107,7 @@ class RunState:
         self._first_loss = MeanAtStep(sign=-1)
         self._last_loss = MeanAtStep(sign=+1)
         self._final_loss: float | None = None
+        self._speed = MeanSpeed()
 
     @property
     def replicas(self) -> dict[int, ReplicaView]:
@@ -174,6 +176,11 @@ class RunState:
         """The committed tokens per second, from the beginning of training to the latest sync."""
         began, synced = self.training_t, self.outer_steps.last_t
         return None if began is None or synced is None or synced <= began else self.tokens_committed / (synced - began)
+
+    @property
+    def speed(self) -> dict[str, float | None]:
+        """The mean `tps`, `tflops` and `mfu` of a device while its replica trained; None for one that is not logged."""
+        return self._speed.means
 
     @property
     def validations(self) -> list[Validation]:
@@ -287,6 +294,7 @@ class RunState:
                 self._last_loss.add(step, loss)
         if is_current and (slot.view.added_t is None or record["t"] >= slot.view.added_t):
             slot.view = slot.view.after_step(record, self.procs_per_replica)
+        self._speed.add(record)
         self._note_progress(record["t"])
 
     def thin_lanes(self, max_stretches: int) -> None:

@@ -54,12 +54,15 @@ STATUS_FIELDS = {
     "interval_loss": "the training loss: the mean over the last interval and all its participants",
     "loss": "the loss of the last logged step",
     "tokens_per_s": "tokens trained into the model, from the beginning of training to the last sync",
+    "tps": "with `tflops` and `mfu`, [the speed of one device](operations.md#speed-and-mfu) while its replica trained; "
+    "null for a figure that is not known",
     "shares": "of all replicas' time since training began; `train` is the efficiency that the console shows, and "
     "`wait` includes `evaluating_share`",
     "efficiency": "the share of inner steps with the start included",
     "sources": "of each dataset: `name`, `tokens`, `share`, `epochs`, `planned_epochs` and `held_out_*`",
     "replicas": "of each, also of one that `is_removed`: `state` as in the log, `condition` in the console's words, "
-    "`seconds` by bucket while it was part of the run, and its own `tokens_per_s`, committed or not",
+    "`seconds` by bucket while it was part of the run, its own `tokens_per_s`, committed or not, and the `tps`, "
+    "`tflops` and `mfu` of its last logged step",
     "settings": "by key, the present values of all that were changed in this run folder; `changes` says when",
     "requests": "the requests `scale`, `set` and `checkpoint` that have not ended",
     "moving": "the replicas that wait for their successor",

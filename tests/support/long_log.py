@@ -206,7 +206,9 @@ class LongLog:
                     "grad_norm": round(abs(chance.gauss(1.0, 0.2)), 4),
                     "lr": 3e-4,
                     "tokens": nominal * STEP_TOKENS,
-                    "tps": round(chance.gauss(32_000, 600), 1),
+                    "tps": (tps := round(chance.gauss(32_000, 600), 1)),
+                    "tflops": round(0.012 * tps, 2),
+                    "mfu": round(1.2 * tps / 989, 2),
                 }
             )
 

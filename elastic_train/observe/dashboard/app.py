@@ -276,6 +276,7 @@ async def _get_vocabulary(_: web.Request) -> web.StreamResponse:
         "ACTIVITIES": vocabulary.ACTIVITIES,
         "PHASES": vocabulary.PHASES,
         "RATE": vocabulary.RATE,
+        "TPS": vocabulary.TPS,
         "CURVES": palette.CURVES,
     }
     text = "".join(f"export const {name} = {json.dumps(value)};\n" for name, value in shared.items())

@@ -14,7 +14,7 @@ Times are seconds from ``start``, which is in unix seconds. A message has these 
 - ``happenings``: new events, as sentences
 - ``lanes``: by replica, ``pieces`` of [index in ``BUCKETS``, end]. ``evaluating``, ``drained`` and ``added``
   index some of them; so does ``absent``, for those in which the replica was not part of the run
-- ``loss``, ``tps``, ``grad_norm``, ``lr``, ``memory_bytes``: ``rows`` of [time, replica 0, replica 1, ...]
+- ``loss``, ``tps``, ``grad_norm``, ``lr``, ``memory_bytes``, ``mfu``: ``rows`` of [time, replica 0, replica 1, ...]
 - ``syncs``: ``rows`` of the time and ``COMMIT_COLUMNS``
 - ``active``: ``rows`` of the time and the number of replicas that take part from then on
 

@@ -52,9 +52,16 @@ _FIGURES: Mapping[str, tuple[str, Callable[[ReplicaView], float | None]]] = {
     "learning_rate": ("Learning rate at the replica's last logged step", lambda view: view.lr),
     "memory_bytes": ("Peak memory of the replica's logging rank", lambda view: view.memory_bytes),
     "waiting": ("1 while the replica waits for something external", lambda view: float(bool(view.waits))),
-    "tokens_per_second": ("Throughput of one rank, as torchtitan counts", lambda view: view.tps),
+    "tokens_per_second": ("The same as replica_tps", lambda view: view.tps),
 }
 """The metrics of each replica."""
+
+_SPEED = {
+    "tps": "Tokens per second of one device",
+    "tflops": "Model TFLOP/s of one device",
+    "mfu": "Model FLOPs utilization in percent",
+}
+"""The metrics of both the run and each replica, by torchtitan's names."""
 
 _RESOURCES = {
     "accelerator_memory_used_bytes": "Memory in use on the accelerator of the replica's logging rank",
@@ -82,6 +89,7 @@ class RunCollector(Collector):
         yield from self._run()
         yield from self._progress()
         yield from self._replicas()
+        yield from self._speed()
         yield from self._hosts()
         yield from self._events()
 
@@ -169,6 +177,13 @@ class RunCollector(Collector):
         for name, (text, figure) in _FIGURES.items():
             by_slot = {(slot,): figure(view) for slot, view in views.items()}
             yield _gauges(f"replica_{name}", text, ["replica"], by_slot)
+
+    def _speed(self) -> Iterator[Metric]:
+        run_state = self._page_state.history.run_state
+        for name, text in _SPEED.items():
+            yield _gauge(name, f"{text}, mean over the time in which replicas trained", run_state.speed[name])
+            by_slot = {(slot,): getattr(view, name) for slot, view in run_state.replicas.items()}
+            yield _gauges(f"replica_{name}", f"{text}, at the replica's last logged step", ["replica"], by_slot)
 
     def _hosts(self) -> Iterator[Metric]:
         views, labels = self._page_state.history.run_state.replicas, ["replica", "host"]

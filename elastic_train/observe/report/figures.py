@@ -74,6 +74,10 @@ class Figures:
     """The tokens of all steps, if no replica fails."""
     tokens_per_s: float | None
     """Committed, from the beginning of training to the last sync."""
+    tps: float | None
+    """With `tflops` and `mfu`: the mean speed of a device while its replica trained."""
+    tflops: float | None
+    mfu: float | None
     tokens_a_minute: float | None
     bytes_per_token: float | None
     """Sent by all replicas for the outer syncs, per committed token."""
@@ -125,6 +129,7 @@ def figures_of(history: RunHistory, now: float | None = None) -> Figures:
         tokens_in_model=run_state.tokens_in_model,
         tokens_planned=run_state.tokens_planned,
         tokens_per_s=run_state.tokens_per_s,
+        **run_state.speed,
         tokens_a_minute=60 * tokens / span.seconds if span.seconds > 0 else None,
         bytes_per_token=totals.bytes / tokens if tokens else None,
         recovered=spread(recovery.recovered_s for recovery in run_state.recoveries),

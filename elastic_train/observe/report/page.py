@@ -7,6 +7,7 @@ import json
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from importlib.resources import files
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -24,7 +25,7 @@ from elastic_train.observe.report.pictures import slowest
 from elastic_train.observe.report.reported_run import Run, with_distinct_labels
 from elastic_train.observe.report.style import Picture
 from elastic_train.observe.terminal import printable
-from elastic_train.observe.vocabulary import ACTIVITIES, PHASES, RATE
+from elastic_train.observe.vocabulary import ACTIVITIES, PHASES, RATE, TPS
 from elastic_train.release import full_version
 from elastic_train.run_state.records import Recovery
 from elastic_train.storage.atomic_file import write_atomically
@@ -89,6 +90,11 @@ def tiles(runs: Sequence[Run]) -> list[Tile]:
         ),
         tile("training loss, mean of the last interval", lambda f: _number(f.loss, ".4f")),
         tile(RATE, lambda f: _number(f.tokens_per_s, ",.0f")),
+        *(
+            tile(title, partial(_speed, name))
+            for name, title in (("tps", TPS), ("mfu", "MFU"))
+            if getattr(figures, name) is not None
+        ),
         tile("efficiency since training began", lambda f: _number(f.shares.get("train"), ".1%")),
         tile(f"of {replicas} took part, on average", lambda f: _number(f.participants_mean, ".2f")),
     ]
@@ -181,6 +187,10 @@ def _number(value: float | None, form: str) -> str:
     return _NONE if value is None else format(value, form)
 
 
+def _speed(name: str, figures: Figures) -> str:
+    return messages.speed({name: getattr(figures, name)}).get(name, _NONE)
+
+
 class _ComparisonRow(NamedTuple):
     name: str
     meaning: str
@@ -215,6 +225,9 @@ _COMPARISON_ROWS: Sequence[_ComparisonRow] = (
         "trained into the model by all replicas, from the beginning of training to the last sync",
         lambda f: _number(f.tokens_per_s, ",.0f"),
     ),
+    _ComparisonRow(TPS.capitalize(), "mean while its replica trained, with syncs and waits", partial(_speed, "tps")),
+    _ComparisonRow("TFLOP/s per device (tflops)", "the model's operations for those tokens", partial(_speed, "tflops")),
+    _ComparisonRow("MFU", "their share of the GPU's peak in bfloat16", partial(_speed, "mfu")),
     _ComparisonRow(
         "Syncs that succeeded",
         "a sync that fails is tried again",

@@ -31,7 +31,7 @@ from elastic_train.observe.report.style import (
     light,
     render_picture,
 )
-from elastic_train.observe.vocabulary import ACTIVITIES, PHASES, RATE
+from elastic_train.observe.vocabulary import ACTIVITIES, PHASES, TPS
 from elastic_train.run_state.learning import LossPoint
 from elastic_train.run_state.records import Recovery
 from elastic_train.run_state.timeline import ABSENT, ADDED, AWAY, ReplicaCount, Stretch, in_cells
@@ -52,7 +52,13 @@ _FAILURES_RULED = 60
 _BARS_KEPT = 3000
 """Above this the lanes are rasterized, because each bar adds text to the SVG."""
 
-_PANELS = {"tps": RATE, "lr": "learning rate", "grad_norm": "gradient norm", "memory_bytes": "memory, GB"}
+_PANELS = {
+    "tps": TPS,
+    "mfu": "MFU, %",
+    "lr": "learning rate",
+    "grad_norm": "gradient norm",
+    "memory_bytes": "memory, GB",
+}
 """The titles of the logged figures that are drawn for each replica."""
 _LONG_WAIT = 0.015
 """A wait of this share of the run interrupts a replica's curves, as downtime does."""
@@ -211,14 +217,14 @@ def losses(runs: Sequence[Run]) -> Picture:
 
 
 def training(run: Run) -> Picture | None:
-    """Draw throughput, learning rate, gradient norm and memory of each replica; None if none was logged."""
+    """Draw throughput, MFU, learning rate, gradient norm and memory of each replica; None if none was logged."""
     slots = list(run.history.run_state.replicas)
     curves = {name: {slot: replica_curve(run, slot, name) for slot in slots} for name in _PANELS}
     curves = {name: by_slot for name, by_slot in curves.items() if any(by_slot.values())}
     if not curves:
         return None
     unit = TimeUnit.for_span(run.figures.wall_s)
-    scales = {"tps": run.history.run_state.procs_per_replica, "memory_bytes": 1e-9}
+    scales = {"memory_bytes": 1e-9}
     is_many = len(slots) > CURVES
     colours = {slot: light("run" if is_many else f"curve-{index}") for index, slot in enumerate(slots)}
 

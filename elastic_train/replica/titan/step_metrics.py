@@ -11,6 +11,7 @@ import functools
 import json
 import logging
 import math
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -25,6 +26,7 @@ from elastic_train.clock import SystemClock
 from elastic_train.config.parallelism import SCHEDULES
 from elastic_train.device import detect
 from elastic_train.replica.resource_use import ResourceMeter
+from elastic_train.replica.wrapped.model import WrappedModel
 from elastic_train.storage.line_file import to_json_value
 
 logger = logging.getLogger(__name__)
@@ -35,6 +37,22 @@ _RETRY_S = 30.0
 _CLOSE_S = 5.0
 """Timeout for writing the last steps when a replica ends."""
 
+_PEAK_TFLOPS = {
+    "A100": 312,
+    "A6000": 154.85,
+    "H[12]00 NVL": 835,
+    "H100 PCIe": 756,
+    "H100|G?H200": 989,
+    "H20": 148,
+    "B[23]00": 2250,
+    "GB[23]00|MI355X": 2500,
+    "MI300X|MI325X": 1300,
+    "MI250X": 191.5,
+}
+"""Of dense bfloat16, by the first pattern that matches whole words of a GPU's name."""
+_SPEED_NAMES = {"tps": "throughput(tps)", "tflops": "tflops", "mfu": "mfu(%)"}
+"""torchtitan's names on its console, which are those in ``metrics.jsonl``, and in TensorBoard."""
+
 StepSink = Callable[[dict[str, Any]], None]
 
 
@@ -44,6 +62,16 @@ def logging_rank(dims: ParallelDims, schedule: str) -> int:
         # torchtitan handles only one of the two V schedules.
         return 0
     return _get_metrics_rank(parallel_dims=dims, pp_schedule=schedule)
+
+
+def is_peak_of(device_name: str, flops: float) -> bool:
+    """Return whether torchtitan has found the true peak of a device.
+
+    It takes an A100's for a CPU and for each GPU that it does not know, and a whole GPU's for a slice of one (MIG).
+    It takes an H100's for any device of a host whose ``lspci`` names that chip, as it does for an H20.
+    """
+    peaks = (peak for pattern, peak in _PEAK_TFLOPS.items() if re.search(rf"\b({pattern})\b", device_name))
+    return "MIG" not in device_name and math.isclose(next(peaks, 0) * 1e12, flops)
 
 
 class StepMetrics(MetricsProcessor):
@@ -66,6 +94,11 @@ class StepMetrics(MetricsProcessor):
     """The loss of the last evaluation."""
     validates_one_source = False
     """Whether that is of one source of a mixture, which is logged with the others."""
+
+    @property
+    def _knows_flops(self) -> bool:
+        """False for a wrapped model: six operations a parameter may be ten times too many, as with experts."""
+        return not isinstance(self.model_parts[0], WrappedModel)
 
     def _build_metric_logger(self, *, config: Config, **settings: Any) -> BaseLogger:
         settings |= {"ft_enable": True, "ft_replica_id": config.replica}
@@ -92,8 +125,9 @@ class StepMetrics(MetricsProcessor):
         grad_norm: float,
         extra_metrics: dict[str, Any] | None = None,
     ) -> None:
-        elapsed = runtime.monotonic() - self.time_last_log
-        tps = self.ntokens_since_last_log / (elapsed * self.parallel_dims.non_data_parallel_size)
+        if not (self._knows_flops and is_peak_of(self.device_memory_monitor.device_name, self.gpu_peak_flops)):
+            # torchtitan's one switch against an MFU, which it sets itself for float8. It has no other effect.
+            self.has_quantization = True
         # Read it first: torchtitan resets the peak.
         memory_gib = self.device_memory_monitor.get_peak_stats().max_reserved_gib
         super().log(step, global_avg_loss, global_max_loss, grad_norm, extra_metrics)
@@ -106,12 +140,17 @@ class StepMetrics(MetricsProcessor):
                     "loss": global_avg_loss,
                     "grad_norm": grad_norm,
                     "lr": rates[0] if rates else None,
-                    "tps": round(tps, 2),
+                    **self._speed(),
                     "memory_bytes": round(memory_gib * 2**30),
                     **self._resources.take(),
                     **figures,
                 }
             )
+
+    def _speed(self) -> dict[str, float]:
+        """Return this rank's speed, as torchtitan has just logged it."""
+        names, logged = _SPEED_NAMES if self._knows_flops else ("tps",), self._log.last
+        return {name: float(f"{logged[key]:.8g}") for name in names if (key := _SPEED_NAMES[name]) in logged}
 
     def _all_figures(self) -> dict[str, Any]:
         """Return all that torchtitan has logged for this step. All ranks must call this."""

@@ -111,7 +111,7 @@ def test_without_a_terminal_a_verbose_view_has_a_plain_line_for_everything() -> 
     ]
     for line in [
         "    0.5 s  replica 1 is starting on node-1, pid 101",
-        "    5.2 s  step 1/60  replica 0  loss:  8.00000  grad_norm:  1.2500  lr: 1.00e-03  tokens/s: 1,234",
+        "    5.2 s  step 1/60  replica 0  loss:  8.00000  grad_norm:  1.2500  lr: 1.00e-03  tokens/s: 1,234  tps: 1,234",
         "    6.7 s  replica 0 has spare processes for a quick restart, started in 1.50 s",
         "    8.0 s  fault injected: kill in replica 0 rank 0",
         "    8.2 s  replica 0 rank 0 failed at step 25: killed by SIGKILL, noticed after 0.20 s",
@@ -162,8 +162,8 @@ def test_a_terminal_shows_every_replica_and_what_happened() -> None:
     assert shown[0][:2] == ["tiny", "running"]
     assert "step 41/60" in frame(view)
     rows = [" ".join(words) for words in shown]
-    assert "0 joining 1 41 - - node-0 200 5.00 s ago 0.20 s -" in rows
-    assert "1 training 0 40 6.0000 1,234 node-1 101 2.00 s ago 1.50 s 1.25" in rows
+    assert "0 joining 1 41 - - node-0 200 5.00 s ago 0.20 s - -" in rows
+    assert "1 training 0 40 6.0000 1,234 node-1 101 2.00 s ago 1.50 s 1,234 1.25" in rows
     assert "100 tokens/s, learning rate 0.001, gradient norm 1.25" in frame(view)
     assert "trains again at step 41" in frame(view)
 
@@ -281,7 +281,7 @@ def test_a_start_does_not_read_as_a_failure() -> None:
 
 
 def test_small_screen_prefers_replicas_that_are_not_training() -> None:
-    view = LiveView(console=Console(file=io.StringIO(), width=110, height=24))
+    view = LiveView(console=Console(file=io.StringIO(), width=110, height=25))
     view.on_event(event(0.0, "run_started", replicas=30))
     for slot in range(30):
         path = ["JOINING", "RUNNING", "BACKOFF"] if slot == 29 else ["JOINING", "RUNNING"]
@@ -320,7 +320,7 @@ def test_live_view_shows_external_waits_with_their_duration() -> None:
 
 def test_step_line_shows_a_non_finite_loss_as_nan() -> None:
     assert step_line(metrics(1.0, 0, 3, None), RunState()) == (
-        "step 3/?  replica 0  loss:      nan  grad_norm:  1.2500  lr: 1.00e-03  tokens/s: 1,234"
+        "step 3/?  replica 0  loss:      nan  grad_norm:  1.2500  lr: 1.00e-03  tokens/s: 1,234  tps: 1,234"
     )
 
 

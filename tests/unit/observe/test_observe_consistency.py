@@ -13,7 +13,7 @@ from elastic_train import observe
 from elastic_train.events import Record
 from elastic_train.observe import messages, palette, vocabulary
 from elastic_train.observe.history import RunHistory
-from elastic_train.observe.live import LiveView
+from elastic_train.observe.live import LiveView, step_line
 from elastic_train.observe.terminal import printable
 from elastic_train.run_state.state import RunState
 from elastic_train.run_state.timeline import BUCKETS, PART_OF
@@ -34,7 +34,41 @@ def test_all_views_agree_on_loss_throughput_and_efficiency(tmp_path: Path) -> No
     assert (dashboard["first_interval_loss"], dashboard["interval_loss"], dashboard["tokens_per_s"]) == (8, 6, 100)
     assert f"{dashboard['shares']['train']:.1%}" == "64.1%"
     assert all(text in console for text in ("loss 8.0000 -> 6.0000", "100 tokens/s", "64.1% of"))
-    assert re.findall("<strong>(.*?)</strong>", report)[:3] == ["6.0000", "100", "64.1%"]
+    assert re.findall("<strong>(.*?)</strong>", report)[:4] == ["6.0000", "100", "1,234", "64.1%"]
+    # This log is older than tflops and mfu.
+    assert (dashboard["tps"], dashboard["tflops"], dashboard["mfu"]) == (pytest.approx(1234.5), None, None)
+    assert not re.search("mfu|tflops", console + re.sub("<.*?>", "", report), re.IGNORECASE)
+
+
+def test_all_views_agree_on_the_speed_of_a_device(tmp_path: Path) -> None:
+    def record(after: float, step: int, tps: float, incarnation: int = 0) -> Record:
+        return walkthrough.metrics(after, 0, step, 5.0, incarnation) | {
+            "tps": tps,
+            "tflops": tps / 20,
+            "mfu": tps / 200,
+        }
+
+    # Equal tokens at 2,000, 6,000 and 6,000 a second are 3,600 a second. The first record of each start has the start.
+    records = [
+        record(5, 10, 1),
+        record(6, 20, 2000),
+        record(7, 30, 6000),
+        record(11, 40, 1, 1),
+        record(12, 50, 6000, 1),
+    ]
+    folder = folder_of(tmp_path, walkthrough.events(), records)
+    console, report, dashboard = on_console(folder), on_report(folder), on_dashboard(folder)
+    scraped, history = served(folder, "/metrics", "/api/history")
+
+    assert [dashboard[name] for name in ("tps", "tflops", "mfu")] == pytest.approx([3600, 180, 18])
+    assert [dashboard["replicas"][0][name] for name in ("tps", "tflops", "mfu")] == [6000, 300, 30]
+    assert "per device: tps 3,600, tflops 180.00, mfu 18.00%" in console
+    assert re.search(r"mfu +tps.*\n.* 30\.00% +6,000", console)
+    assert re.findall("<strong>(.*?)</strong>", report)[2:4] == ["3,600", "18.00%"]
+    assert 'elastic_train_replica_mfu{replica="0"} 30.0\n' in scraped
+    assert float(re.findall(r"\nelastic_train_tflops (.*)", scraped)[0]) == pytest.approx(180)
+    assert json.loads(history)["mfu"]["rows"][-1][1] == 30
+    assert step_line(records[-1], RunState()).endswith("tps: 6,000  tflops: 300.00  mfu: 30.00%")
 
 
 def test_the_rate_of_a_replica_is_that_of_all_its_ranks() -> None:

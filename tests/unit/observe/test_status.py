@@ -32,7 +32,7 @@ def test_status_of_a_live_run_shows_controller_replicas_and_failures(run_dir: Pa
     assert text.startswith("tiny running  12.0 s  2 of 3 replicas take part  1 failure  efficiency 63%")
     assert f"controller: pid {os.getpid()}" in text
     rows = [line.split() for line in text.splitlines()]
-    assert ["1", "training", "0", "40", "6.0000", "1,234", "2.00", "s", "ago", "1.50", "s"] in rows
+    assert ["1", "training", "0", "40", "6.0000", "1,234", "2.00", "s", "ago", "1.50", "s", "1,234"] in rows
     assert f"replica 1: host node-1, pid 101, log {run_dir}/logs/replica_1/rank_0.log" in text
     assert "killed by SIGKILL" in text
 
@@ -45,7 +45,7 @@ def test_piped_status_cuts_no_line_and_drops_no_column(run_dir: Path, call, monk
     _, out, _ = call("status", run_dir)
     assert "…" not in out
     assert "trained on 500 of 600 tokens planned up to step 40 (83 %); the whole run plans 900\n" in out
-    assert "last sync  waited  grad norm" in out
+    assert "last sync  waited    tps  grad norm" in out
     assert "pid 101 1001 1002 1003 1004 1005 1006 1007 1008, " in out
 
 

@@ -23,6 +23,7 @@ def test_summary_of_the_walkthrough_has_the_expected_lines() -> None:
         "training loss 8.1000 -> 5.2500",
         "trained on 800 of 900 tokens (88 %)",
         "100 tokens/s, learning rate 0.001, gradient norm 1.25",
+        "per device: tps 1,234",
         f"started {messages.date_and_time(START)}; training began after 5.00 s",
         "since then 64.1% of the replicas' time went into training "
         "(waiting 19.6%, syncing 3.0%, fetching state 2.2%, down 11.1%)",

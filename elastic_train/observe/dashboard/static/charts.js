@@ -1,7 +1,7 @@
 // Figures over the same time as the lanes above them.
 
-import { CURVES, RATE } from "/vocabulary.js";
-import { count, moment, seconds, short, significant, size, timeOfDay } from "./format.js";
+import { CURVES, TPS } from "/vocabulary.js";
+import { count, mfu, moment, seconds, short, significant, size, timeOfDay } from "./format.js";
 
 const RIGHT = 10;
 const LONG_WAIT = 0.015; // a wait of this share of the shown time interrupts a curve, as downtime does
@@ -89,16 +89,8 @@ const CHARTS = [
     value: (value) => value.toFixed(3),
     fromZero: false,
   },
-  {
-    title: RATE[0].toUpperCase() + RATE.slice(1),
-    height: 110,
-    // The log has the rate of one rank.
-    lines: (model, span) => ofReplicas(model, "tps", span).map(({ data: [times, values], ...line }) => (
-      { ...line, data: [times, values.map((value) => value && value * model.run.procs_per_replica)] }
-    )),
-    axis: short,
-    value: count,
-  },
+  { title: TPS[0].toUpperCase() + TPS.slice(1), height: 110, lines: (model, span) => ofReplicas(model, "tps", span), axis: short, value: count },
+  { title: "MFU", height: 84, lines: (model, span) => ofReplicas(model, "mfu", span), axis: (value) => `${significant(value)}%`, value: mfu, isOptional: true },
   { title: "Learning rate", height: 84, lines: (model, span) => ofReplicas(model, "lr", span), axis: significant, isOptional: true },
   { title: "Gradient norm", height: 84, lines: (model, span) => ofReplicas(model, "grad_norm", span), axis: significant, isOptional: true },
   { title: "Memory", height: 84, lines: (model, span) => ofReplicas(model, "memory_bytes", span), axis: size, isOptional: true },

@@ -44,6 +44,11 @@ export function percent(share) {
   return `${(100 * share).toFixed(1)}%`;
 }
 
+// The log has it in percent. The digits are those of torchtitan's console.
+export function mfu(value) {
+  return `${value.toFixed(2)}%`;
+}
+
 // Three significant digits, for learning rates and norms: 1.25, 0.002, 3e-5.
 export function significant(value) {
   if (value === null || value === undefined) return "–";

@@ -2,7 +2,7 @@
 
 import { ACTIVITIES, PHASES, RATE } from "/vocabulary.js";
 import {
-  approximate, count, dateAndTime, figure, listed, moment, percent, replicas, seconds, size, timeOfDay,
+  approximate, count, dateAndTime, figure, listed, mfu, moment, percent, replicas, seconds, size, timeOfDay,
 } from "./format.js";
 
 const BAD = new Set(["failure_detected", "lighthouse_lost", "allocation_lost", "heal_failed", "replica_retired", "run_degraded", "syncs_lost", "fenced", "loss_spiked", "run_split"]);
@@ -105,6 +105,14 @@ function heldOut({ held_out: losses, subject }) {
   return [figure(losses.loss), `${direction} ${figure(losses.first_loss)} ${when(losses.first_step)}`];
 }
 
+// The speed of one device. Its MFU leads, where that is known.
+function speed(run) {
+  if (run.tps === null) return ["Per device", "–", "known after two logged steps"];
+  const tflops = run.tflops >= 0.005 ? `${figure(run.tflops, 2)}\u00a0tflops` : "";
+  if (run.mfu === null) return ["Per device", count(run.tps), tflops, " tps"];
+  return ["MFU", mfu(run.mfu), `per device: ${[`${count(run.tps)}\u00a0tps`, tflops].filter(Boolean).join(", ")}`];
+}
+
 function drawFigures({ run, slots, failures, drains, recoveries, start }) {
   const isOver = run.condition !== "running" && run.condition !== "starting", isStarting = run.training_t === null;
   const took = recoveries.map((recovery) => recovery.phases["first step"]).filter((value) => value !== undefined).sort((a, b) => a - b);
@@ -118,6 +126,7 @@ function drawFigures({ run, slots, failures, drains, recoveries, start }) {
     ["Held-out loss", ...heldOut(run)],
     ["Training loss", figure(run.interval_loss), run.interval_loss === null ? "" : run.tokens_committed ? "mean of the last interval" : "of the last step"],
     [RATE_TITLE, run.tokens_per_s === null ? "–" : count(run.tokens_per_s), run.tokens_per_s === null ? "known after the first sync" : "trained into the model"],
+    speed(run),
     ["Efficiency", "train" in run.shares ? percent(run.shares.train) : "–", isStarting ? before : `since training began at ${moment(run.training_t - start)}`],
     [isOver ? "In the last sync" : "Taking part", isStarting ? "–" : `${members.length}`, isStarting ? before : absent.length ? `without ${replicas(absent)}` : "", ` of ${members.length + absent.length} replicas`],
     ["Failures", count(failures - drains + earlier), [earlier ? `${count(earlier)} before the resume` : "", drained ? `${count(drained)} drain${drained > 1 ? "s" : ""} not counted` : "", back].filter(Boolean).join("; ")],
@@ -216,6 +225,9 @@ function recoveryItem(recovery, model, longest) {
   return item;
 }
 
+// A replica that is away has no speed.
+const ofSpeed = (name, form) => (view) => (view[name] === null || ["down", "drain"].includes(view.condition.ink) ? "–" : form(view[name]));
+
 // The columns of the table of replicas. A function gets a replica and the model.
 const COLUMNS = [
   { title: "Replica", text: (view) => String(view.slot) },
@@ -225,7 +237,9 @@ const COLUMNS = [
   { title: "Restarts", text: (view) => String(view.incarnation) },
   { title: "Step", text: (view) => (view.step ? count(view.step) : "–") },
   { title: "Loss", text: (view) => figure(view.loss) },
-  { title: RATE_TITLE, text: (view) => (view.tokens_per_s === null || ["down", "drain"].includes(view.condition.ink) ? "–" : count(view.tokens_per_s)) },
+  { title: RATE_TITLE, text: ofSpeed("tokens_per_s", count) },
+  { title: "TPS", text: ofSpeed("tps", count) },
+  { title: "MFU", text: ofSpeed("mfu", mfu) },
   { title: "Last sync", text: ({ last_sync }, model) => (last_sync ? since(model, last_sync.t - model.start) : "–") },
   { title: "Waited", text: ({ last_sync }) => (last_sync ? seconds(last_sync.wait_s) : "–") },
   { title: "Log", kind: "text log", text: (view) => view.log, more: (view, { run }) => `${run.folder}/${view.log}` },
