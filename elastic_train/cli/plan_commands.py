@@ -83,10 +83,8 @@ def _doctor(config: Path | None, as_json: bool, **flags: str | None) -> int:
 @click.option(
     "--mib",
     type=click.IntRange(min=1),
-    default=256,
-    show_default=True,
     metavar="N",
-    help="Size of the state whose sync and transfer are timed.",
+    help="Size of the state whose sync and transfer are timed. [default: 256, or 8 times diloco.bucket_mb if more]",
 )
 @click.option(
     "--hold_s",
@@ -98,14 +96,14 @@ def _doctor(config: Path | None, as_json: bool, **flags: str | None) -> int:
     "--timeout_s",
     type=FiniteFloat(min=0, min_open=True, max=1_000_000),
     metavar="S",
-    help="Time limit of each check. [default: 1800 for model and survival, else 300]",
+    help="Time limit of each check, and of both halves of speed. [default: 1800 for a real run, else 300]",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print the report too, as one line.")
 def _check_device(
     config: Path | None,
     out: Path,
     only: tuple[str, ...],
-    mib: int,
+    mib: int | None,
     hold_s: float | None,
     timeout_s: float | None,
     as_json: bool,
@@ -114,15 +112,19 @@ def _check_device(
     """Train, sync and recover on all accelerators of this machine, or on its CPU, and write a report that you can send.
 
     \b
-    machine      doctor finds no error in libraries, accelerators and limits; it always runs
-    codecs       codecs, outer step and the state's hash give the same bits as on the CPU
-    reduce_gloo  the accelerators average parameters through host memory
-    reduce_nccl  the same by NCCL or RCCL
-    publication  a snapshot is copied correctly beside a busy stream
-    transfer     a joiner that fetches a snapshot has its donor's state
-    channel      the same by process groups, from each accelerator to the next
-    model        CONFIG's model trains in its layout; its peak memory is compared with the dry run's estimate
-    survival     one of three small replicas is killed three times, and the others train on
+    machine       doctor finds no error in libraries, accelerators, their compute mode and limits; it always runs
+    codecs        codecs, outer step and the state's hash give the same bits as on the CPU
+    reduce_gloo   the accelerators average through host memory
+    reduce_nccl   the same by NCCL or RCCL
+    publication   a snapshot is copied correctly beside a busy stream
+    transfer      a joiner that fetches a snapshot has its donor's state
+    channel       the same by process groups, from each accelerator to the next
+    model         CONFIG's model trains in its layout; its peak memory is compared with the dry run's estimate
+    two_replicas  if one replica fills the host: the same with two of half its ranks and layers, which exchange
+    speed         the model's tokens/s and MFU, beside those of plain torchtitan on the same accelerators
+    survival      one of three small replicas is killed several times, and the others train on
+
+    The checks average as CONFIG does: with its way of averaging, backend, overlap, compression and bucket size.
 
     Run it on an idle host of the kind that will train. It trains on the embedded corpus, and touches neither your data
     nor your scheduler. A check that fails, crashes or hangs stops no other. Exit code 1: one has failed.

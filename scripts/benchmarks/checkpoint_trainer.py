@@ -22,7 +22,7 @@ from torchtitan.trainer import Trainer
 
 from elastic_train.config import RunConfig
 from elastic_train.data.loader import ElasticDataLoader
-from elastic_train.replica.titan.translate import translate
+from elastic_train.replica.titan.plain_training import data_parallel_config
 from scripts.benchmarks.baseline_trainer import BaselineTrainer, in_order_of_run
 from scripts.benchmarks.checkpoint_progress import RESUMED, SAVED, TRAINED
 from scripts.faults.faulted_run import make_target
@@ -86,20 +86,13 @@ def trainer_config(config: RunConfig, *, run_dir: Path, checkpoints: Path, inter
         checkpoints: an absolute path.
         interval: steps from one checkpoint to the next; each is waited for. 0: there are none.
     """
-    one_replica = translate(config, slot=0, run_dir=run_dir)
-    replicas = config.orchestrator.replicas
-    batch = one_replica.training.global_batch_size
+    plain = data_parallel_config(config, run_dir)
     loader_fields = {
-        field.name: getattr(one_replica.dataloader, field.name) for field in dataclasses.fields(one_replica.dataloader)
+        field.name: getattr(plain.dataloader, field.name) for field in dataclasses.fields(plain.dataloader)
     }
     return dataclasses.replace(
-        one_replica,
-        training=dataclasses.replace(one_replica.training, global_batch_size=batch * replicas if batch > 0 else batch),
-        parallelism=dataclasses.replace(
-            one_replica.parallelism,
-            data_parallel_replicate_degree=one_replica.parallelism.data_parallel_replicate_degree * replicas,
-        ),
-        dataloader=RankDataLoader.Config(**loader_fields | {"replicas": 1}),
+        plain,
+        dataloader=RankDataLoader.Config(**loader_fields),
         checkpoint=CheckpointManager.Config(
             enable=interval > 0, folder=str(checkpoints), interval=interval or 1, keep_latest_k=2, async_mode="disabled"
         ),

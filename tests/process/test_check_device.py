@@ -18,6 +18,7 @@ from tests.support.paths import ROOT
 pytestmark = pytest.mark.slow
 
 EXPERTS = ("qwen3_tiny_moe", "--orchestrator.procs_per_replica", "2", "--parallelism.expert_parallel_degree", "2")
+GRADIENTS = ("--diloco.backend", "nccl", "--diloco.averaging", "gradients", "--diloco.compression", "bf16")
 # It strikes as Python starts, so these checks do not wait for torch.
 SABOTAGE = """
 import os, sys, threading
@@ -61,15 +62,45 @@ def test_every_accelerator_syncs_and_trains_the_configs_model(tmp_path: Path, si
     assert completed.returncode == 0, json.dumps(report["checks"], indent=1)
     assert [accelerator["architecture"] for accelerator in report["accelerators"]] == ["sm_90", "sm_90"]
     assert list(report["checks"]) == ["machine", *CHECKS[:-1]]
-    assert {len(report["checks"][name]["ranks"]) for name in CHECKS[:-2]} == {2}
+    assert {len(report["checks"][name]["ranks"]) for name in CHECKS[: CHECKS.index("model")]} == {2}
     assert {rank["library"] for rank in report["checks"]["channel"]["ranks"]} == {"nccl"}
     model = report["checks"]["model"]
     assert model["settings"]["parallelism.expert_parallel_degree"] == 2
     assert 0 < model["peak_bytes"] < model["estimate_bytes"]
     assert not model["warnings"]
     assert "nothing was exchanged" in completed.stdout
+    timed = report["checks"]["speed"]
+    ours, theirs = timed["elastic_train"], timed["torchtitan"]
+    assert report["speed_ratio"] == pytest.approx(ours["tps"] / theirs["tps"], abs=1e-3)
+    # Both have the same model, on an H100.
+    assert ours["mfu"] / ours["tps"] == pytest.approx(theirs["mfu"] / theirs["tps"])
+    assert ours["mfu"] == pytest.approx(100 * ours["tflops"] / 989)
+    assert "of plain torchtitan's speed" in completed.stdout
     assert report["environment"]["PYTORCH_ALLOC_CONF"] == "expandable_segments:True"
     assert not list(own_temporary_folder.glob("check-*"))
+
+
+@pytest.mark.extended
+def test_overlapped_gradients_are_tried_though_one_replica_fills_the_host(tmp_path: Path, simulated) -> None:
+    flags = ("llama3_tiny", "--orchestrator.procs_per_replica", "2", *GRADIENTS, "--diloco.overlap_backward", "true")
+
+    completed, report = run_check(
+        tmp_path, *flags, *only("reduce_nccl", "two_replicas"), prefix=simulated(devices=2).prefix
+    )
+
+    assert completed.returncode == 0, json.dumps(report["checks"], indent=1)
+    for rank in report["checks"]["reduce_nccl"]["ranks"]:
+        assert (rank["overlaps"], rank["averaging"], rank["compression"]) == (True, "gradients", "bf16")
+    halves = report["checks"]["two_replicas"]
+    assert (halves["replicas"], halves["procs_per_replica"], halves["sync_s"] > 0) == (2, 1, True)
+
+
+@pytest.mark.extended
+def test_the_survivors_of_kills_average_gradients_if_the_config_does(tmp_path: Path) -> None:
+    completed, report = run_check(tmp_path, "llama3_tiny", "--diloco.averaging", "gradients", *only("survival"))
+
+    assert (completed.returncode, report["survivors_kept"]) == (0, True), json.dumps(report["checks"], indent=1)
+    assert "averaging gradients over gloo" in completed.stdout
 
 
 @pytest.mark.extended

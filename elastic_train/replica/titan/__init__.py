@@ -17,5 +17,6 @@
 - ``garbage``: when a rank collects its reference cycles
 - ``comm_traces``: the folder of the flight recorder, made without waiting for it
 - ``step_parts``: torchtitan's step in its parts, for averaged gradients
+- ``plain_training``: a config under torchtitan's own loop, as a baseline
 - ``step_metrics``: metrics for the console, TensorBoard and ``metrics.jsonl``
 """

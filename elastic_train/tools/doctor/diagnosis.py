@@ -19,7 +19,7 @@ from elastic_train.futures import in_daemon_thread
 from elastic_train.machine_limits import usable_memory
 from elastic_train.orchestrator import visible_devices
 from elastic_train.storage.store_path import StoreRefused
-from elastic_train.tools.doctor import batch_system, hardware, machine, paths, versions
+from elastic_train.tools.doctor import batch_system, compute_mode, hardware, machine, paths, versions
 from elastic_train.tools.doctor.finding import Finding, Level, error
 from elastic_train.tools.doctor.probe import Probe, ProbeFailed, run_probe
 
@@ -82,6 +82,7 @@ def checks_of(config: RunConfig | None, *, shared_probe: SharedProbe | None = No
         ("versions", lambda: versions.judge_installation(versions.read_requirements())),
         ("libraries", lambda: versions.judge_imports(shared_probe.result())),
         ("accelerators", lambda: hardware.judge_accelerators(visible_devices.find(os.environ), probe(), config)),
+        ("compute mode", lambda: compute_mode.judge_modes(probe().compute_modes, config)),
         ("rdma", lambda: hardware.judge_rdma(hardware.rdma_ports(), probe(), config)),
         ("device memory", lambda: hardware.judge_device(config, probe()) if config else ()),
         ("host memory", lambda: hardware.judge_host(config, probe(), usable_memory()) if config else ()),

@@ -18,7 +18,7 @@ from elastic_train.tools.doctor.probe import Accelerator, Probe
 from elastic_train.tools.planning.memory import memory_of, needed_on_host
 
 _CARDS = Path("/sys/class/infiniband")
-_TIGHT = 0.9
+TIGHT = 0.9
 """Above this fraction of the memory, the estimate is too rough to promise a fit."""
 
 
@@ -139,7 +139,7 @@ def judge_device(config: RunConfig, probe: Probe) -> Iterator[Finding]:
     if needed > device_bytes:
         text = f"{text}, and a GPU here has {messages.size(device_bytes)}"
         yield error(text, remedy) if config.scheduler.is_on_this_machine else warning(text, remedy)
-    elif needed > _TIGHT * device_bytes:
+    elif needed > TIGHT * device_bytes:
         yield warning(f"{text} of {messages.size(device_bytes)}, which is tight for an estimate", remedy)
     else:
         yield ok(f"{text} of {messages.size(device_bytes)}")

@@ -17,6 +17,7 @@ from typing import Any
 
 from elastic_train.helper_process import Helper, Parent
 from elastic_train.replica.health.error_text import last_words
+from elastic_train.tools.doctor.compute_mode import read_mode
 
 logger = logging.getLogger(__name__)
 
@@ -89,6 +90,8 @@ class Accelerator:
     """Bytes."""
     architecture: str = ""
     """Such as sm_90 or gfx942."""
+    compute_mode: str = ""
+    """As ``nvidia-smi -c`` names it; empty if it is unknown."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -107,6 +110,10 @@ class Probe:
     reconfigurable: bool = False
     """Whether torch has NCCL groups that survive the death of a member."""
     accelerators: tuple[Accelerator, ...] = ()
+
+    @property
+    def compute_modes(self) -> list[str]:
+        return [accelerator.compute_mode for accelerator in self.accelerators]
 
     @property
     def build(self) -> str:
@@ -157,9 +164,12 @@ def _with_torch(failures: Mapping[str, str]) -> Probe:
         reconfigurable=bool(count) and can_reconfigure(),
         accelerators=tuple(
             Accelerator(
-                name=device.name, memory=device.total_memory, architecture=_architecture(device, torch.version.hip)
+                name=device.name,
+                memory=device.total_memory,
+                architecture=_architecture(device, torch.version.hip),
+                compute_mode="" if torch.version.hip else read_mode(number),
             )
-            for device in properties
+            for number, device in enumerate(properties)
         ),
     )
 

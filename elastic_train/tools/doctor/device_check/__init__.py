@@ -7,9 +7,13 @@
 - ``stages``: the checks of a sync's stages, against the CPU's results
 - ``snapshots``: the checks of publishing and fetching a state
 - ``runs``: the checks that are real runs: the config's model, and the survival of kills
+- ``speed``: the check that compares a run's speed with plain torchtitan's
 - ``trial_configs``: the configs of those runs
 - ``report``: the file, without secrets
 """
 
-CHECKS = ("codecs", "reduce_gloo", "reduce_nccl", "publication", "transfer", "channel", "model", "survival")
+CHECKS = (
+    *("codecs", "reduce_gloo", "reduce_nccl", "publication", "transfer", "channel"),
+    *("model", "two_replicas", "speed", "survival"),
+)
 """The checks in their order, the simplest first."""

@@ -9,23 +9,30 @@ import faulthandler
 import importlib
 import json
 import os
+import pickle
 import sys
 import traceback
-from collections.abc import Sequence
-from contextlib import ExitStack
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
+from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from elastic_train.machine_limits import usable_cores
 from elastic_train.replica.health.error_text import one_line
 from elastic_train.storage.atomic_file import write_atomically
+from elastic_train.tools.doctor.device_check.process_tree import ProcessTree
 from elastic_train.tools.doctor.device_check.trial import CheckFailed, CheckSkipped, DeviceTrial, Figures, exit_text
 
 if TYPE_CHECKING:
     import torch
     import torch.distributed as dist
 
+LOOPBACK = "127.0.0.1"
+TIMEOUT_S = 60.0
+
+_ARGUMENTS_FILE = "arguments.pickle"
 _STACKS_AT = 0.9
 """Fraction of the time limit after which a process logs where its threads are."""
 _AFTER_FAILURE_S = 20.0
@@ -54,9 +61,34 @@ class CheckedRank:
         self.store.set(f"{point} {self.number}", "")
         self.store.wait([f"{point} {number}" for number in range(self.count)])
 
+    @contextmanager
+    def loopback_store(self) -> Iterator[int]:
+        """Yield the port of a store at which the processes can form a group. All must enter the block."""
+        from elastic_train.exchange.store import open_store
 
-def on_each_device(trial: DeviceTrial, function: str, *, count: int, state_bytes: int) -> None:
+        if self.number == 0:
+            store = open_store(LOOPBACK, timedelta(seconds=TIMEOUT_S))
+            self.store.set("port", str(store.port))
+        self.wait_for_all("started")
+        yield int(self.store.get("port"))
+        # The end of a group or of its store would fail the last operation of a slower process.
+        self.wait_for_all("ended")
+
+
+def on_each_device(
+    trial: DeviceTrial,
+    function: str,
+    *,
+    count: int,
+    state_bytes: int = 0,
+    argument: object = None,
+    as_replicas: bool = True,
+) -> None:
     """Call ``module.function`` of this package in ``count`` processes, and collect their figures.
+
+    Args:
+        argument: the function gets it after its ``CheckedRank``, unless it is None.
+        as_replicas: NCCL connects the processes as it would those of different hosts, and not by NVLink.
 
     Raises:
         CheckFailed: one of them failed, crashed or did not end in time.
@@ -65,11 +97,15 @@ def on_each_device(trial: DeviceTrial, function: str, *, count: int, state_bytes
     threads = {"OMP_NUM_THREADS": trial.environment.get("OMP_NUM_THREADS", str(max(1, usable_cores() // count)))}
     limit_s = trial.timeout_s
     words = (function, trial.folder, count, state_bytes, limit_s)
+    trial.folder.mkdir(exist_ok=True)
+    (trial.folder / _ARGUMENTS_FILE).write_bytes(pickle.dumps(() if argument is None else (argument,)))
+
+    def start(number: int) -> AbstractContextManager[ProcessTree]:
+        host = {"NCCL_HOSTID": trial.environment.get("NCCL_HOSTID", f"check-device-{number}")} if as_replicas else {}
+        return trial.start_module(f"rank_{number}", __name__, number, *words, variables=threads | host)
+
     with ExitStack() as stack:
-        trees = [
-            stack.enter_context(trial.start_module(f"rank_{number}", __name__, number, *words, variables=threads))
-            for number in range(count)
-        ]
+        trees = [stack.enter_context(start(number)) for number in range(count)]
 
         def answers_so_far() -> list[Figures | None]:
             return [_answer(trial.folder, number, tree.process.poll()) for number, tree in enumerate(trees)]
@@ -108,9 +144,6 @@ def _answer_file(folder: Path, number: int) -> Path:
 
 
 def _examine(function: str, folder: Path, number: int, count: int, state_bytes: int) -> Figures:
-    # Each stands for a replica, and NCCL connects replicas of one host as it would those of two.
-    os.environ.setdefault("NCCL_HOSTID", f"check-device-{number}")
-
     import torch
     import torch.distributed as dist
 
@@ -126,9 +159,8 @@ def _examine(function: str, folder: Path, number: int, count: int, state_bytes: 
     store = dist.FileStore(str(folder / "store"), count)
     module, _, name = function.partition(".")
     check = getattr(importlib.import_module(f"{__package__}.{module}"), name)
-    figures: Figures = check(
-        CheckedRank(number=number, count=count, device=device, store=store, state_bytes=state_bytes)
-    )
+    rank = CheckedRank(number=number, count=count, device=device, store=store, state_bytes=state_bytes)
+    figures: Figures = check(rank, *pickle.loads((folder / _ARGUMENTS_FILE).read_bytes()))
     # An accelerator's errors surface only here.
     platform.module.synchronize(device)
     return figures

@@ -115,6 +115,7 @@ class DeviceReport:
         """Mark the report as complete, and return it as the file has it."""
         survival = self.content["checks"].get("survival", {})
         self.content |= {key: survival.get(key) for key in ("survivors_kept", "sync_s", "recovery_s")}
+        self.content["speed_ratio"] = self.content["checks"].get("speed", {}).get("ratio")
         self.content["complete"] = True
         self._write()
         return dict(self._redacted(self.content))

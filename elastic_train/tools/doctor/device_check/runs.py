@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Literal
 
-from elastic_train.config import RunConfig, to_toml
+from elastic_train.config import DilocoConfig, RunConfig, to_toml
 from elastic_train.config.accelerator_limits import asks_for_accelerators
 from elastic_train.config.keys import changed, setting_text
 from elastic_train.config.model.schema import shape_of
@@ -28,10 +28,9 @@ from elastic_train.tools.doctor.device_check.trial_configs import (
     survival_config,
     with_replicas,
 )
+from elastic_train.tools.doctor.hardware import TIGHT
+from elastic_train.tools.doctor.probe import Accelerator
 from elastic_train.tools.planning.memory import beside_the_rank, memory_of, needed_on_host
-
-POINTS = ("reduce", "quorum", "step")
-"""Where a replica is killed: inside a reduction, at a quorum, between syncs."""
 
 _VICTIM = SURVIVAL_REPLICAS - 1
 _INTERVALS = 2
@@ -75,6 +74,12 @@ class _WatchedRun:
             self._trial.logs += sorted(self.folder.glob("logs/replica_*/rank_0.log"))
             raise CheckFailed(f"{description} did not come within {self._trial.timeout_s:g} s")
 
+    def wait_for_step(self, step: int, replicas: int) -> None:
+        self.wait_for(
+            f"step {step}",
+            lambda: len({logged["replica"] for logged in self.steps if logged["step"] >= step}) == replicas,
+        )
+
     def wait_for_sync_of_all(self) -> None:
         seen = len(self.commits)
         self.wait_for(
@@ -102,7 +107,7 @@ class _WatchedRun:
 
 
 @contextmanager
-def _start_run(
+def start_run(
     trial: DeviceTrial, config: RunConfig, variables: Mapping[str, str] | None = None
 ) -> Iterator[_WatchedRun]:
     file = trial.folder / "config.toml"
@@ -113,18 +118,17 @@ def _start_run(
         yield _WatchedRun(trial, tree)
 
 
-def check_model(trial: DeviceTrial, given: RunConfig, accelerators: int) -> None:
-    """Train the config's model for two intervals, and compare its memory with the dry run's estimate."""
+def fitted_config(trial: DeviceTrial, given: RunConfig, accelerators: int) -> RunConfig:
+    """Return a run of the config's model that fits this machine, and note in the figures how it differs."""
     if not accelerators and (key := asks_for_accelerators(given)):
         raise CheckFailed(f"{setting_text(given, key)} asks for GPUs, and torch sees none: check on a host of the run")
-    filled = model_config(given, accelerators)
+    return _within_host(trial, model_config(given, accelerators), given, accelerators)
+
+
+def _within_host(trial: DeviceTrial, filled: RunConfig, given: RunConfig, accelerators: int) -> RunConfig:
     config = within_host_memory(filled, given, accelerated=bool(accelerators))
     replicas, procs = config.orchestrator.replicas, config.orchestrator.procs_per_replica
-    memory = memory_of(config, accelerated=bool(accelerators))
-    # The peak is read before any checkpoint.
-    estimate = memory.on_device + (0 if accelerators else memory.on_host - memory.checkpoint_copy)
-    trial.figures |= {"replicas": replicas, "procs_per_replica": procs, "estimate_bytes": estimate}
-    trial.figures["settings"] = changed(config)
+    trial.figures |= {"replicas": replicas, "procs_per_replica": procs}
     warnings = trial.figures["warnings"] = []
     if replicas < filled.orchestrator.replicas:
         warnings.append(f"the host's memory holds only {replicas} of {filled.orchestrator.replicas} replicas")
@@ -133,11 +137,40 @@ def check_model(trial: DeviceTrial, given: RunConfig, accelerators: int) -> None
             f"a replica has {given.orchestrator.procs_per_replica} ranks, so this tried {procs} with "
             f"{shape_of(config.model).layers} of {shape_of(given.model).layers} layers"
         )
+    return config
+
+
+def check_model(trial: DeviceTrial, given: RunConfig, accelerators: int) -> None:
+    """Train the config's model for two intervals, and compare its memory with the dry run's estimate."""
+    _train_model(trial, fitted_config(trial, given, accelerators), accelerators)
+
+
+def check_two_replicas(trial: DeviceTrial, given: RunConfig, gpus: Sequence[Accelerator]) -> None:
+    """Where one replica fills the host, train two with half its ranks and layers: a rank exchanges about as much."""
+    if (accelerators := len(gpus)) < 2:
+        raise CheckSkipped("it needs two GPUs")
+    if 2 * given.orchestrator.procs_per_replica <= accelerators:
+        raise CheckSkipped("the GPUs hold two whole replicas")
+    halves = with_replicas(model_config(given, accelerators // 2), 2)
+    # A rank has twice as much of the embeddings, and of all of a wrapped model.
+    if (needed := memory_of(halves).on_device) > max(memory_of(given).on_device, TIGHT * gpus[0].memory):
+        raise CheckSkipped(f"a rank of a halved replica would need about {size(needed)}")
+    if (config := _within_host(trial, halves, given, accelerators)).orchestrator.replicas < 2:
+        raise CheckSkipped(trial.figures.pop("warnings")[0])
+    # Here the smaller replica is the plan, and no warning.
+    trial.figures["notes"], trial.figures["warnings"] = trial.figures["warnings"], []
+    _train_model(trial, config, accelerators)
+
+
+def _train_model(trial: DeviceTrial, config: RunConfig, accelerators: int) -> None:
+    replicas, warnings = config.orchestrator.replicas, trial.figures["warnings"]
+    memory = memory_of(config, accelerated=bool(accelerators))
+    # The peak is read before any checkpoint.
+    estimate = memory.on_device + (0 if accelerators else memory.on_host - memory.checkpoint_copy)
+    trial.figures |= {"estimate_bytes": estimate, "settings": changed(config)}
     last = _INTERVALS * config.diloco.sync_every + 1
-    with _start_run(trial, config) as run:
-        run.wait_for(
-            f"step {last}", lambda: len({step["replica"] for step in run.steps if step["step"] >= last}) == replicas
-        )
+    with start_run(trial, config) as run:
+        run.wait_for_step(last, replicas)
         run.wait_for("a sync", lambda: run.commits)
         if accelerators:
             # A rank asks the driver only every few seconds, and the libraries take their memory in the first sync.
@@ -191,19 +224,20 @@ def _beside_tensors(steps: Sequence[Record]) -> int:
 
 
 def check_survival(
-    trial: DeviceTrial, backend: Literal["gloo", "nccl"], accelerators: Accelerators, hold_s: float
+    trial: DeviceTrial, given: RunConfig, backend: Literal["gloo", "nccl"], accelerators: Accelerators, hold_s: float
 ) -> None:
-    """Kill a replica at each of ``POINTS``. The others must train on, also for ``hold_s``: watchdogs strike late."""
+    """Kill a replica at several points. The others must train on, also for ``hold_s``: watchdogs strike late."""
     variables = {}
     if 0 < len(accelerators.ids) < SURVIVAL_REPLICAS:
         # The launcher hands out the entries of the variable, so replicas share an accelerator.
         shared = ",".join(itertools.islice(itertools.cycle(accelerators.ids), SURVIVAL_REPLICAS))
         variables = {accelerators.variable: shared, "NCCL_P2P_DISABLE": "1", "NCCL_SHM_DISABLE": "1"}
-    trial.figures["backend"] = backend
-    with _start_run(trial, survival_config(backend, len(accelerators.ids)), variables) as run:
+    config = survival_config(given, backend, len(accelerators.ids))
+    trial.figures |= {"backend": backend, "averaging": config.diloco.averaging, "settings": changed(config)}
+    with start_run(trial, config, variables) as run:
         run.wait_for_sync_of_all()
         try:
-            for point in POINTS:
+            for point in _kill_points(config.diloco):
                 _kill(run, point)
             trial.timeout_s += hold_s
             until = trial.seconds + hold_s
@@ -212,12 +246,21 @@ def check_survival(
         finally:
             trial.figures["survivors_kept"] = all(recovery.replica == _VICTIM for recovery in run.state.recoveries)
     milestones = _medians([recovery.phases() for recovery in run.state.recoveries])
-    trial.figures |= {**run.sync_figures(), "recovery_s": milestones["first step"], "milestones_s": milestones}
+    trial.figures |= run.sync_figures(sums_steps=config.diloco.traits.averages_gradients)
+    trial.figures |= {"recovery_s": milestones["first step"], "milestones_s": milestones}
     trial.figures["compilations"] = [
         {key: event[key] for key in ("incarnation", "cached", "duration_s")}
         for event in run.compilations
         if event["replica"] == _VICTIM
     ]
+
+
+def _kill_points(diloco: DilocoConfig) -> Sequence[str]:
+    """Return where a replica is killed: inside a reduction, while the replicas agree, and between syncs."""
+    if diloco.traits.heals_in_quorum:
+        return ("reduce", "step")
+    # With averaged gradients, replicas ask for a quorum only when its members change.
+    return ("reduce", "vote" if diloco.traits.outer_state is None else "quorum", "step")
 
 
 def _kill(run: _WatchedRun, point: str) -> None:

@@ -13,19 +13,20 @@ from typing import Literal, NamedTuple
 
 from elastic_train.clock import SystemClock
 from elastic_train.config import RunConfig
-from elastic_train.observe.messages import size
+from elastic_train.observe.messages import device_speed, size
 from elastic_train.orchestrator import visible_devices
 from elastic_train.orchestrator.run_end import treat_signals_as_ctrl_c
 from elastic_train.process_setup import choose_temporary_folder, limit_dns_timeout
 from elastic_train.replica.health.error_text import one_line
-from elastic_train.tools.doctor import diagnosis
-from elastic_train.tools.doctor.device_check import runs
+from elastic_train.tools.doctor import compute_mode, diagnosis
+from elastic_train.tools.doctor.device_check import runs, speed
 from elastic_train.tools.doctor.device_check.ranks import on_each_device
 from elastic_train.tools.doctor.device_check.report import DeviceReport
 from elastic_train.tools.doctor.device_check.trial import CheckFailed, CheckSkipped, DeviceTrial, Figures
-from elastic_train.tools.doctor.device_check.trial_configs import SMALL
+from elastic_train.tools.doctor.device_check.trial_configs import SMALL, SURVIVAL_REPLICAS
 from elastic_train.tools.doctor.finding import Level
 from elastic_train.tools.doctor.probe import Probe
+from elastic_train.tools.planning.memory import share_of
 
 _DOCTOR_CHECKS = ("libraries", "accelerators", "rdma", "shared memory", "system calls", "limits", "compile cache")
 _STAGE_S = 300.0
@@ -33,6 +34,7 @@ _RUN_S = 1800.0
 """A large model compiles and tunes its kernels for many minutes."""
 _HOLD_S = 300.0
 _NAME_WIDTH = 12
+_STATE_BYTES = 256 << 20
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,7 +43,7 @@ class DeviceCheckOptions:
 
     out: Path
     only: Collection[str] = ()
-    mib: int = 256
+    mib: int | None = None
     hold_s: float | None = None
     timeout_s: float | None = None
 
@@ -85,7 +87,7 @@ def check_device(config: RunConfig | None, options: DeviceCheckOptions, say: Cal
 
     try:
         with treat_signals_as_ctrl_c():
-            attempt("machine", partial(_check_machine, shared_probe, report), _STAGE_S)
+            attempt("machine", partial(_check_machine, config, shared_probe, report), _STAGE_S)
             for name, (check, timeout_s) in _checks(config, shared_probe.result_or_empty(), options).items():
                 if name in options.only or not options.only:
                     attempt(name, check, timeout_s)
@@ -107,30 +109,47 @@ def _checks(config: RunConfig | None, probe: Probe, options: DeviceCheckOptions)
     backend: Literal["gloo", "nccl"] = "nccl" if wants_nccl else "gloo"
     hold_s = (_HOLD_S if count else 0.0) if options.hold_s is None else options.hold_s
 
-    def stage(function: str, *, fewest: int = 1) -> _TimedCheck:
-        return _TimedCheck(
-            partial(on_each_device, function=function, count=max(count, fewest), state_bytes=options.mib << 20),
-            _STAGE_S,
-        )
+    given = config or SMALL
+    # Two buckets of parameters, with 16 bytes of state for each 4, unless a rank has fewer.
+    two_buckets = min(8 * given.diloco.bucket_mb << 20, 16 * share_of(given).numel)
+    state_bytes = max(_STATE_BYTES, two_buckets) if options.mib is None else options.mib << 20
 
+    def sharing(check: Callable[[DeviceTrial], None], processes: int) -> Callable[[DeviceTrial], None]:
+        """Skip a check whose processes would share a GPU that refuses it. A run's ranks never share one."""
+        return _skip_sharing if count < processes and compute_mode.EXCLUSIVE in probe.compute_modes else check
+
+    def stage(function: str, argument: object = None, *, fewest: int = 1) -> _TimedCheck:
+        processes = max(count, fewest)
+        check = partial(on_each_device, function=function, count=processes, state_bytes=state_bytes, argument=argument)
+        return _TimedCheck(sharing(check, processes), _STAGE_S)
+
+    survival = partial(runs.check_survival, given=given, backend=backend, accelerators=accelerators, hold_s=hold_s)
     return {
         "codecs": stage("stages.check_codecs"),
-        "reduce_gloo": stage("stages.check_reduce_gloo", fewest=2),
-        "reduce_nccl": stage("stages.check_reduce_nccl"),
+        "reduce_gloo": stage("stages.check_reduce_gloo", given.diloco, fewest=2),
+        "reduce_nccl": stage("stages.check_reduce_nccl", given.diloco),
         "publication": stage("snapshots.check_publication"),
         "transfer": stage("snapshots.check_transfer"),
         "channel": stage("snapshots.check_channel", fewest=2),
-        "model": _TimedCheck(partial(runs.check_model, given=config or SMALL, accelerators=count), _RUN_S),
-        "survival": _TimedCheck(
-            partial(runs.check_survival, backend=backend, accelerators=accelerators, hold_s=hold_s), _RUN_S
-        ),
+        "model": _TimedCheck(partial(runs.check_model, given=given, accelerators=count), _RUN_S),
+        "two_replicas": _TimedCheck(partial(runs.check_two_replicas, given=given, gpus=probe.accelerators), _RUN_S),
+        "speed": _TimedCheck(partial(speed.check_speed, given=given, accelerators=count), _RUN_S),
+        "survival": _TimedCheck(sharing(survival, SURVIVAL_REPLICAS), _RUN_S),
     }
 
 
-def _check_machine(shared_probe: diagnosis.SharedProbe, report: DeviceReport, trial: DeviceTrial) -> None:
+def _skip_sharing(_: DeviceTrial) -> None:
+    raise CheckSkipped(f"its processes would share a GPU, which the compute mode {compute_mode.EXCLUSIVE} forbids")
+
+
+def _check_machine(
+    config: RunConfig | None, shared_probe: diagnosis.SharedProbe, report: DeviceReport, trial: DeviceTrial
+) -> None:
     """Take doctor's findings on libraries and hardware. Accelerators that torch does not see are an error."""
+    general, of_config = (diagnosis.checks_of(each, shared_probe=shared_probe) for each in (None, config))
     results = diagnosis.run_checks(
-        [check for check in diagnosis.checks_of(None, shared_probe=shared_probe) if check.name in _DOCTOR_CHECKS]
+        [check for check in general if check.name in _DOCTOR_CHECKS]
+        + [check for check in of_config if check.name == "compute mode"]
     )
     report.describe(shared_probe.result_or_empty())
     texts: dict[Level, list[str]] = {level: [] for level in Level}
@@ -159,8 +178,11 @@ def _lines(name: str, result: Figures) -> Iterator[str]:
     word = "skipped" if "skipped" in result else "ok" if result["ok"] else "FAILED"
     text = result.get("error") or result.get("skipped") or _summary(result)
     yield f"{word:<8} {name:<{_NAME_WIDTH}} {result['seconds']:6.1f} s  {text}".rstrip()
-    for warning in result.get("warnings", ()):
-        yield f"{'warning':<8} {name:<{_NAME_WIDTH}} {'':8}  {warning}"
+    for trainer in filter(result.__contains__, ("elastic_train", "torchtitan")):
+        yield f"{'':<8} {name:<{_NAME_WIDTH}} {'':8}  {trainer:<13} {device_speed(result[trainer])}"
+    for kind in ("warning", "note") if result["ok"] else ("warning",):
+        for remark in result.get(f"{kind}s", ()):
+            yield f"{kind:<8} {name:<{_NAME_WIDTH}} {'':8}  {remark}"
 
 
 def _summary(result: Figures) -> str:
@@ -174,8 +196,14 @@ def _summary(result: Figures) -> str:
                 f"{result['replicas']} x {result['procs_per_replica']} ranks, each {result['tokens_per_s']} tokens/s "
                 f"and {size(peak)} (estimate {size(estimate)}); {sync}"
             )
+        case {"ratio": ratio}:
+            ranks = f"{result['replicas']} x {result['procs_per_replica']} ranks"
+            return f"{ratio:.1%} of plain torchtitan's speed, with {ranks}"
         case {"recovery_s": recovery_s}:
-            return f"over {result['backend']}, a sync takes {result['sync_s']} s and a recovery {recovery_s} s"
+            return (
+                f"averaging {result['averaging']} over {result['backend']}, a sync takes {result['sync_s']} s "
+                f"and a recovery {recovery_s} s"
+            )
         case {"ranks": [*ranks]} if rates := [rank["gb_s"] for rank in ranks if "gb_s" in rank]:
             return f"{min(rates):g} GB/s" + (f" on the slowest of {len(ranks)} ranks" if len(ranks) > 1 else "")
     return ""

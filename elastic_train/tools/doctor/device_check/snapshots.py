@@ -21,8 +21,8 @@ from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.replica.memory_files import MemoryFiles
 from elastic_train.tensors.shards import load_tensors
-from elastic_train.tools.doctor.device_check.ranks import CheckedRank
-from elastic_train.tools.doctor.device_check.stages import CPU, LOOPBACK, TIMEOUT_S, library_for, require_same
+from elastic_train.tools.doctor.device_check.ranks import LOOPBACK, TIMEOUT_S, CheckedRank
+from elastic_train.tools.doctor.device_check.stages import CPU, library_for, require_same
 from elastic_train.tools.doctor.device_check.trial import CheckFailed, CheckSkipped, Figures
 
 _TOKEN = "check-device"

@@ -5,18 +5,18 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Iterable, Iterator
-from datetime import timedelta
 from typing import NamedTuple
 
 import torch
 from torch import nn
 
-from elastic_train.config import ConfigError
+from elastic_train.config import ConfigError, DilocoConfig
 from elastic_train.device import detect
 from elastic_train.diloco.common.arithmetic import Difference, WeightedSum, encode
 from elastic_train.diloco.common.peer_collectives import PeerGroup
 from elastic_train.diloco.common.reduce import ErrorFeedback, Reducer
 from elastic_train.diloco.compress import BLOCK, make_codec
+from elastic_train.diloco.gradients.mean import GradientMean
 from elastic_train.diloco.updates.buckets import Averager
 from elastic_train.diloco.updates.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.updates.outer_state import FlatFragment
@@ -24,20 +24,17 @@ from elastic_train.diloco.updates.outer_step import probe
 from elastic_train.exchange.communicator import Library
 from elastic_train.exchange.libraries import accelerator_library
 from elastic_train.exchange.reconfigurable_group import Group
-from elastic_train.exchange.store import open_store
-from elastic_train.tools.doctor.device_check.ranks import CheckedRank
+from elastic_train.tools.doctor.device_check.ranks import LOOPBACK, TIMEOUT_S, CheckedRank
 from elastic_train.tools.doctor.device_check.trial import CheckFailed, CheckSkipped, Figures
 
-LOOPBACK = "127.0.0.1"
 CPU = torch.device("cpu")
-TIMEOUT_S = 60.0
 
 _RELATIVE_ERROR = {"none": 1e-4, "bf16": 1e-2, "int8": 3e-2, "int4": 0.3}
 """By compression: how far an anchor may be off, relative to how far it has moved."""
 _SIZES = (1, BLOCK - 1, BLOCK, BLOCK + 1, 200_003)
 _SHAPES = ((300, 301), (70_001,), (5, 7, 11))
 _SMALL_BUCKET_BYTES = 160_000
-_BUCKET_BYTES = 32 << 20
+_LAYERS = 8
 _SYNCS = 2
 """The second has a momentum, the first one's rounding errors, and all its buffers."""
 _OUTER = OuterOptimizer(lr=0.7, momentum=0.9, nesterov=True, weight_decay=0.0)
@@ -61,7 +58,7 @@ def check_codecs(rank: CheckedRank) -> Figures:
     return {"probe": device_probe}
 
 
-def check_reduce_gloo(rank: CheckedRank) -> Figures:
+def check_reduce_gloo(rank: CheckedRank, diloco: DilocoConfig) -> Figures:
     """The ranks average parameters over gloo. All get the weighted mean, with the same bits as on CPUs."""
     with _connect(rank, None, CPU) as peer_group:
         errors = {}
@@ -69,20 +66,21 @@ def check_reduce_gloo(rank: CheckedRank) -> Figures:
             anchor = _run_syncs(peer_group, method, rank.device)
             errors[method] = _check_anchor(peer_group, method, anchor)
             require_same(anchor, _run_syncs(peer_group, method, CPU), f"{method}: the synced weights of a CPU run")
-        return {"relative_errors": errors, "gb_s": _measure_speed(peer_group, rank)}
+        return {"relative_errors": errors, **_as_configured(peer_group, rank, diloco)}
 
 
-def check_reduce_nccl(rank: CheckedRank) -> Figures:
+def check_reduce_nccl(rank: CheckedRank, diloco: DilocoConfig) -> Figures:
     """The ranks average parameters over NCCL or RCCL, in the groups that replicas use. All get the weighted mean."""
-    with _connect(rank, library_for(rank.device), rank.device) as peer_group:
+    overlaps = diloco.backend == "nccl" and diloco.overlaps
+    with _connect(rank, library_for(rank.device, overlaps=overlaps), rank.device) as peer_group:
         errors = {
             method: _check_anchor(peer_group, method, _run_syncs(peer_group, method, rank.device))
             for method in _RELATIVE_ERROR
         }
-        return {"relative_errors": errors, "gb_s": _measure_speed(peer_group, rank)}
+        return {"relative_errors": errors, "overlaps": overlaps, **_as_configured(peer_group, rank, diloco)}
 
 
-def library_for(device: torch.device) -> Library:
+def library_for(device: torch.device, *, overlaps: bool = False) -> Library:
     """
     Raises:
         CheckSkipped: there is no accelerator, or this torch has no safe groups for it.
@@ -90,7 +88,7 @@ def library_for(device: torch.device) -> Library:
     if device.type == "cpu":
         raise CheckSkipped("there is no GPU")
     try:
-        return accelerator_library(detect().kind, device)
+        return accelerator_library(detect().kind, device, overlaps=overlaps)
     except ConfigError as reason:
         raise CheckSkipped(str(reason)) from None
 
@@ -177,32 +175,69 @@ def _check_anchor(peer_group: PeerGroup, method: str, anchor: torch.Tensor) -> f
     return float(f"{error:.2g}")
 
 
-def _measure_speed(peer_group: PeerGroup, rank: CheckedRank) -> float:
-    """Return the gigabytes of parameters that an uncompressed sync passes in a second."""
+def _as_configured(peer_group: PeerGroup, rank: CheckedRank, diloco: DilocoConfig) -> Figures:
+    """Average in each of the config's ways. ``gb_s`` is the float32 gigabytes that the last passes in a second."""
+    traits, seconds = diloco.traits, 0.0
+    if traits.averages_gradients:
+        seconds = _average_gradients(peer_group, rank, diloco)
+    if traits.outer_state is not None:
+        seconds = _average_updates(peer_group, rank, diloco)
+    settings = {key: getattr(diloco, key) for key in ("averaging", "compression", "bucket_mb")}
+    return settings | {"gb_s": round(4 * rank.numel / 1e9 / seconds, 3)}
+
+
+def _average_gradients(peer_group: PeerGroup, rank: CheckedRank, diloco: DilocoConfig) -> float:
+    """Sum the gradients of backward passes, and check the sums. Return the seconds of the last."""
+    sizes = [part.numel() for part in torch.empty(rank.numel, device="meta").chunk(_LAYERS)]
+    parameters = [nn.Parameter(torch.ones(size, device=rank.device)) for size in sizes]
+    # Whole numbers that bfloat16 holds, with a period that divides no bucket.
+    patterns = [torch.arange(size, device=rank.device).remainder_(251).float() for size in sizes]
+    method = diloco.gradient_compression
+    mean = GradientMean(parameters, Reducer(peer_group, make_codec(method)), diloco.bucket_mb << 20)
+    # The first pass only learns when each gradient is finished, so the second is the one that overlaps.
+    for step in range(1, _SYNCS + 1):
+        for parameter in parameters:
+            parameter.grad = None
+        loss = torch.stack([parameter.dot(pattern) for parameter, pattern in zip(parameters, patterns, strict=True)])
+        peer_group.gather_ints([0])
+        began = time.perf_counter()
+        mean.start([1.0] * peer_group.world, lambda: None)
+        with mean.last_pass(overlaps=diloco.overlap_backward):
+            torch.autograd.backward(loss.sum() * step * (1 + peer_group.rank))
+        mean.result()
+        seconds = time.perf_counter() - began
+        mean.install(1 / (step * sum(range(1, peer_group.world + 1))))
+        for parameter, pattern in zip(parameters, patterns, strict=True):
+            assert parameter.grad is not None
+            if not (error := float((parameter.grad - pattern).abs().max() / 250)) < 2 * _RELATIVE_ERROR[method]:
+                raise CheckFailed(f"{method}: an averaged gradient is off by {error:.2g} of the largest")
+    mean.close()
+    return seconds
+
+
+def _average_updates(peer_group: PeerGroup, rank: CheckedRank, diloco: DilocoConfig) -> float:
+    """Run DiLoCo's syncs. Return the seconds of the last."""
     parameters = nn.ParameterList([torch.ones(rank.numel, device=rank.device)])
-    fragment = FlatFragment(parameters, device=CPU, pin_memory=rank.device.type != "cpu")
-    averager = Averager(Reducer(peer_group, None), _BUCKET_BYTES)
+    anchor_device = rank.device if diloco.anchor_device == "device" else CPU
+    fragment = FlatFragment(parameters, device=anchor_device, pin_memory=rank.device != anchor_device)
+    averager = Averager(Reducer(peer_group, make_codec(diloco.compression)), diloco.bucket_mb << 20)
+    feedback = ErrorFeedback()
     for _ in range(_SYNCS):
         peer_group.gather_ints([0])
         began = time.perf_counter()
-        averager.run(fragment, _OUTER, _weights(peer_group.world))
-    return round(4 * fragment.numel / 1e9 / (time.perf_counter() - began), 3)
+        averager.run(fragment, _OUTER, _weights(peer_group.world), feedback=feedback)
+    return time.perf_counter() - began
 
 
 @contextlib.contextmanager
 def _connect(rank: CheckedRank, library: Library | None, device: torch.device) -> Iterator[PeerGroup]:
     """Yield this rank's connection to the others, as if each were a replica."""
-    if rank.number == 0:
-        store = open_store(LOOPBACK, timedelta(seconds=TIMEOUT_S))
-        rank.store.set("port", str(store.port))
-    rank.wait_for_all("started")
     group = Group(connect_s=TIMEOUT_S, timeout_s=TIMEOUT_S, library=library, device=device)
     peer_group = PeerGroup(group, pin_memory=rank.device.type != "cpu")
     try:
-        group.configure(f"{LOOPBACK}:{int(rank.store.get('port'))}/check", str(rank.number), rank.number, rank.count)
-        peer_group.set_members(rank.number, rank.count)
-        yield peer_group
-        # An abort would fail the last operation of a slower rank.
-        rank.wait_for_all("synced")
+        with rank.loopback_store() as port:
+            group.configure(f"{LOOPBACK}:{port}/check", str(rank.number), rank.number, rank.count)
+            peer_group.set_members(rank.number, rank.count)
+            yield peer_group
     finally:
         peer_group.abort()

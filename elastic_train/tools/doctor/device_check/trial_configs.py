@@ -17,6 +17,7 @@ from elastic_train.config import (
     MetricsConfig,
     ModelConfig,
     OrchestratorConfig,
+    PeerCkptConfig,
     RecoveryConfig,
     RunConfig,
     TrainingConfig,
@@ -26,11 +27,16 @@ from elastic_train.config.checks import check
 from elastic_train.config.model.flavors import EMBEDDED_VOCABULARY
 from elastic_train.config.model.schema import is_wrapped, shape_of
 from elastic_train.tools.doctor.device_check.trial import CheckSkipped
+from elastic_train.tools.planning.memory import share_of
 
 SURVIVAL_REPLICAS = 3
 
 _ENDLESS = 1_000_000
 """Steps of a run that is killed when it has shown enough. One that ended would write its whole state."""
+_MOST_TIMED_PASSES = 8
+_MOST_PASSES_BETWEEN_SYNCS = 200
+"""These keep the timing of a large model within minutes."""
+_SMALL_VOCABULARY = 16_384
 
 SMALL = RunConfig(
     model=ModelConfig(flavor="tiny"),
@@ -55,10 +61,8 @@ def model_config(config: RunConfig, accelerators: int) -> RunConfig:
     for candidate in candidates:
         ranks = candidate.orchestrator.procs_per_replica
         replicas = accelerators // ranks if accelerators else min(2, config.orchestrator.replicas)
-        filled = replace(
-            with_replicas(candidate, replicas),
-            training=replace(candidate.training, global_batch_size=_batch(config, candidate)),
-        )
+        # The second pass has the peak of memory, with the gradients of the first.
+        filled = _with_passes(with_replicas(candidate, replicas), min(2, passes_of(config)))
         if not (candidate_problems := check(filled)):
             return filled
         problems += candidate_problems
@@ -77,26 +81,50 @@ def with_replicas(config: RunConfig, replicas: int) -> RunConfig:
     )
 
 
-def survival_config(backend: Literal["gloo", "nccl"], accelerators: int) -> RunConfig:
-    """Return a run of three small replicas, which share out the accelerators."""
+def passes_of(config: RunConfig) -> int:
+    """Return the passes whose gradients a step accumulates."""
+    training = config.training
+    return max(1, training.global_batch_size // (training.local_batch_size * config.data_parallel_degree))
+
+
+def speed_config(tried: RunConfig, given: RunConfig) -> RunConfig:
+    """Return a ``model_config`` that accumulates, syncs and logs about as often as the given config."""
+    passes, fragments = min(passes_of(given), _MOST_TIMED_PASSES), tried.diloco.fragments
+    longest = max(tried.diloco.sync_every, _MOST_PASSES_BETWEEN_SYNCS // passes // fragments * fragments)
+    sync_every = min(given.diloco.sync_every, longest)
+    # A record of speed must end where an interval does.
+    log_freq = max(steps for steps in range(1, min(given.metrics.log_freq, 10) + 1) if sync_every % steps == 0)
+    return replace(
+        _with_passes(tried, passes),
+        diloco=replace(tried.diloco, sync_every=sync_every),
+        metrics=MetricsConfig(log_freq=log_freq),
+        validation=ValidationConfig(enable=False),
+    )
+
+
+def survival_config(given: RunConfig, backend: Literal["gloo", "nccl"], accelerators: int) -> RunConfig:
+    """Return a run of three small replicas that average and heal as the config's do, and share out the accelerators."""
+    procs, diloco = max(1, accelerators // SURVIVAL_REPLICAS), _syncing_soon(given.diloco)
+    # Each embedding fills more than a bucket, so that the others wait inside an operation when one is killed. That
+    # must leave the model much smaller than the config's, as three replicas may share an accelerator.
+    bucket_mb = max(1, min(diloco.bucket_mb, 4 * share_of(given).numel // 8 >> 20))
+    vocabulary = max(_SMALL_VOCABULARY, procs * ((bucket_mb + 1) << 20) // (4 * shape_of(SMALL.model).dim))
     return replace(
         SMALL,
-        # The embeddings fill several buckets, so that the others wait inside an operation when one is killed.
-        model=replace(SMALL.model, vocab_size=16_384),
+        model=replace(SMALL.model, vocab_size=vocabulary, n_layers=max(2, diloco.fragments)),
         training=replace(SMALL.training, steps=_ENDLESS, local_batch_size=1),
         # On a CPU the sleep leaves cores to the replica that returns.
         debug=DebugConfig(min_step_s=0.1),
-        orchestrator=OrchestratorConfig(
-            replicas=SURVIVAL_REPLICAS, procs_per_replica=max(1, accelerators // SURVIVAL_REPLICAS)
-        ),
-        diloco=DilocoConfig(backend=backend, sync_every=3, bucket_mb=1),
+        orchestrator=OrchestratorConfig(replicas=SURVIVAL_REPLICAS, procs_per_replica=procs),
+        diloco=replace(diloco, backend=backend, bucket_mb=bucket_mb),
+        peer_ckpt=_on_loopback(given.peer_ckpt),
         recovery=RecoveryConfig(forgive_after_s=0.01),
     )
 
 
 def _on_this_machine(config: RunConfig) -> RunConfig:
     """Return the config with the embedded corpus, random weights, a sync every few steps, and no end."""
-    training, diloco = config.training, config.diloco
+    training = config.training
     vocabulary = max(shape_of(config.model).vocabulary, EMBEDDED_VOCABULARY)
     computing = ("local_batch_size", "seq_len", "max_norm", "enable_cpu_offload", "dtype", "mixed_precision_param")
     return RunConfig(
@@ -111,6 +139,7 @@ def _on_this_machine(config: RunConfig) -> RunConfig:
         parallelism=config.parallelism,
         activation_checkpoint=config.activation_checkpoint,
         compile=config.compile,
+        quantize=config.quantize,
         comm=config.comm,
         # The starting weights are always evaluated.
         validation=ValidationConfig(
@@ -122,18 +151,28 @@ def _on_this_machine(config: RunConfig) -> RunConfig:
             start_timeout_s=config.orchestrator.start_timeout_s,
         ),
         lighthouse=LighthouseConfig(join_timeout_ms=config.lighthouse.join_timeout_ms),
-        diloco=replace(
-            diloco,
-            sync_every=diloco.fragments * max(2, diloco.overlap_steps + 1),
-            # A run that changes to DiLoCo tries both ways.
-            gradient_steps=diloco.gradient_steps and 2,
-            interval="steps",
-            grace_s=None,
-            manager_port=0,
-        ),
-        peer_ckpt=replace(config.peer_ckpt, advertise_host="", tls_certificate="", tls_key="", tls_authority=""),
+        diloco=_syncing_soon(config.diloco),
+        peer_ckpt=_on_loopback(config.peer_ckpt),
         recovery=replace(config.recovery, standby=False),
     )
+
+
+def _syncing_soon(diloco: DilocoConfig) -> DilocoConfig:
+    """Return the same way of averaging, with a sync of all replicas every few steps."""
+    return replace(
+        diloco,
+        sync_every=diloco.fragments * max(2, diloco.overlap_steps + 1),
+        sync_every_from_step=None,
+        # A run that changes to DiLoCo tries both ways.
+        gradient_steps=diloco.gradient_steps and 2,
+        interval="steps",
+        grace_s=None,
+        manager_port=0,
+    )
+
+
+def _on_loopback(peer_ckpt: PeerCkptConfig) -> PeerCkptConfig:
+    return replace(peer_ckpt, advertise_host="", tls_certificate="", tls_key="", tls_authority="")
 
 
 def _smaller(config: RunConfig, accelerators: int) -> Iterator[RunConfig]:
@@ -153,7 +192,6 @@ def _smaller(config: RunConfig, accelerators: int) -> Iterator[RunConfig]:
         )
 
 
-def _batch(given: RunConfig, tried: RunConfig) -> int:
-    """Accumulate two passes at most. The second has the peak of memory, with the gradients of the first."""
-    accumulates = given.training.global_batch_size > given.training.local_batch_size * given.data_parallel_degree
-    return 2 * tried.training.local_batch_size * tried.data_parallel_degree if accumulates else -1
+def _with_passes(config: RunConfig, passes: int) -> RunConfig:
+    batch = passes * config.training.local_batch_size * config.data_parallel_degree if passes > 1 else -1
+    return replace(config, training=replace(config.training, global_batch_size=batch))

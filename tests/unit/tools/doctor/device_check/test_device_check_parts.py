@@ -2,9 +2,12 @@
 
 import json
 from contextlib import nullcontext
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import MagicMock, Mock
 
 import pytest
 import torch
@@ -13,13 +16,22 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elastic_train.cli import cli
+from elastic_train.clock import SystemClock
 from elastic_train.config import RunConfig, load_config, to_toml
 from elastic_train.config.derived import tokens_of_step
 from elastic_train.config.model.schema import shape_of
-from elastic_train.tools.doctor.device_check import runs, stages
+from elastic_train.tools.doctor.device_check import runs, sequence, speed, stages
 from elastic_train.tools.doctor.device_check.report import HIDDEN, DeviceReport, is_replaceable
-from elastic_train.tools.doctor.device_check.trial import CheckFailed, CheckSkipped
-from elastic_train.tools.doctor.device_check.trial_configs import model_config, survival_config, with_replicas
+from elastic_train.tools.doctor.device_check.trial import CheckFailed, CheckSkipped, DeviceTrial
+from elastic_train.tools.doctor.device_check.trial_configs import (
+    SMALL,
+    model_config,
+    passes_of,
+    speed_config,
+    survival_config,
+    with_replicas,
+)
+from elastic_train.tools.doctor.probe import Accelerator, Probe
 from elastic_train.tools.planning.memory import memory_of, needed_on_host, share_of
 from tests.support.mutations import fuzz
 from tests.support.paths import CONFIGS
@@ -115,7 +127,111 @@ def test_a_host_with_little_memory_tries_fewer_replicas_and_fails_without_one(mo
 
 @pytest.mark.parametrize(("accelerators", "ranks"), [(0, 1), (2, 1), (8, 2)])
 def test_three_replicas_share_out_the_accelerators(accelerators: int, ranks: int, tmp_path: Path) -> None:
-    assert reloaded(survival_config("nccl", accelerators), tmp_path).orchestrator.procs_per_replica == ranks
+    assert reloaded(survival_config(SMALL, "nccl", accelerators), tmp_path).orchestrator.procs_per_replica == ranks
+
+
+@pytest.mark.parametrize(
+    ("name", "flags"),
+    [
+        ("llama3_8b_slurm_h100_gradients", {"diloco__overlap_backward": "true", "diloco__compression": '"bf16"'}),
+        (
+            "llama3_8b_slurm_h100",
+            {"diloco__fragments": "4", "diloco__overlap_steps": "2", "diloco__compression": '"int8"'},
+        ),
+    ],
+)
+def test_survival_averages_as_the_config_in_several_of_its_buckets(name: str, flags: dict[str, str], tmp_path) -> None:
+    config = loaded(name, diloco__bucket_mb="256", peer_ckpt__transport='"process_group"', **flags)
+
+    tried = reloaded(survival_config(config, "nccl", 8), tmp_path)
+
+    for key in ("averaging", "backend", "overlaps", "compression", "bucket_mb", "fragments"):
+        assert getattr(tried.diloco, key) == getattr(config.diloco, key)
+    assert tried.diloco.overlaps
+    assert tried.peer_ckpt.transport == "process_group"
+    assert 2 * 256 << 20 < 4 * share_of(tried).numel < share_of(config).numel
+
+
+H100 = Accelerator(name="H100", memory=85_000_000_000)
+
+
+def test_a_model_that_fills_the_host_exchanges_between_its_halves(monkeypatch: pytest.MonkeyPatch) -> None:
+    config, trained = loaded("llama3_8b_slurm_h100_gradients"), list[RunConfig]()
+    monkeypatch.setattr(runs, "_train_model", lambda trial, tried, accelerators: trained.append(tried))
+    monkeypatch.setattr(runs, "usable_memory", lambda: SimpleNamespace(total=10**15))
+    trial: Any = SimpleNamespace(figures={})
+
+    runs.check_two_replicas(trial, config, [H100] * 8)
+
+    (tried,) = trained
+    assert (tried.orchestrator.replicas, tried.orchestrator.procs_per_replica) == (2, 4)
+    assert (tried.diloco.averaging, tried.diloco.bucket_mb) == ("gradients", config.diloco.bucket_mb)
+    assert share_of(tried).numel == pytest.approx(share_of(config).numel, rel=0.15)
+    with pytest.raises(CheckSkipped, match="two whole replicas"):
+        runs.check_two_replicas(trial, config, [H100] * 16)
+    with pytest.raises(CheckSkipped, match="would need about"):
+        runs.check_two_replicas(trial, loaded("llama3_8b", model__n_layers="1"), [replace(H100, memory=1)] * 8)
+
+
+def test_checks_that_would_share_an_exclusive_gpu_are_skipped() -> None:
+    probe = Probe(failures={}, accelerators=(replace(H100, compute_mode="EXCLUSIVE_PROCESS"),) * 2)
+
+    checks = sequence._checks(None, probe, sequence.DeviceCheckOptions(out=Path()))
+
+    assert [name for name, check in checks.items() if check.run is sequence._skip_sharing] == ["survival"]
+
+
+@pytest.mark.parametrize("name", sorted(path.stem for path in CONFIGS.glob("*.toml")))
+def test_each_example_is_timed_with_its_own_batch_and_interval(name: str, tmp_path: Path) -> None:
+    config = loaded(name)
+
+    timed = reloaded(speed_config(model_config(config, 8), config), tmp_path)
+
+    assert (tokens_of_step(timed), timed.diloco.sync_every) == (tokens_of_step(config), config.diloco.sync_every)
+    assert timed.diloco.sync_every % timed.metrics.log_freq == 0
+
+
+def test_a_timing_that_is_cut_short_says_so(tmp_path: Path) -> None:
+    config = loaded("llama3_8b", training__global_batch_size="128", diloco__sync_every="500", diloco__fragments="2")
+
+    timed = reloaded(speed_config(model_config(config, 8), config), tmp_path)
+
+    assert (passes_of(timed), timed.diloco.sync_every, timed.metrics.log_freq) == (8, 24, 8)
+    notes = " ".join(speed._notes(timed, config, 8))
+    for words in ("nothing was exchanged", "every 24 steps; your 500", "8 of your 16", "without CUDA graphs"):
+        assert words in notes
+
+
+def test_speed_has_its_share_of_syncs_and_no_warm_up_even_if_torchtitan_fails(monkeypatch, tmp_path: Path) -> None:
+    config = loaded("llama3_tiny", diloco__sync_every="30", metrics__log_freq="10")
+    # Ten steps take 1 s, the first sync 9 s more, and each later one 1 s.
+    seconds = {1: 99, 10: 5, 20: 1, 30: 1, 40: 10, 50: 1, 60: 1, 70: 2, 80: 1}
+    steps = [{"step": step, "tps": 400 / took, "mfu": 40 / took} for step, took in seconds.items()]
+    run = SimpleNamespace(steps=steps, folder=tmp_path, wait_for_step=lambda *_: None)
+    monkeypatch.setattr(runs, "start_run", lambda *_: nullcontext(run))
+    monkeypatch.setattr(speed, "on_each_device", Mock(side_effect=CheckFailed("out of memory")))
+    trial = DeviceTrial(folder=tmp_path, environment={}, timeout_s=1, clock=SystemClock())
+
+    speed.check_speed(trial, config, 0)
+
+    assert trial.figures["elastic_train"] == pytest.approx({"tps": 300, "mfu": 30})
+    assert "ratio" not in trial.figures
+    assert trial.figures["warnings"] == ["plain torchtitan failed, so there is no ratio: out of memory"]
+
+
+@pytest.mark.parametrize("is_alone", [False, True])
+def test_the_sum_of_gradients_is_checked(is_alone: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A group that claims a peer, but adds nothing of it, is found."""
+    rank: Any = SimpleNamespace(numel=1000, device=stages.CPU)
+    peer_group: Any = SimpleNamespace(rank=0, world=1 if is_alone else 2, gather_ints=lambda _: None)
+
+    def own_gradients(parameters: list[torch.Tensor], *_: object) -> MagicMock:
+        return MagicMock(install=lambda factor: [parameter.grad.mul_(factor) for parameter in parameters])
+
+    monkeypatch.setattr(stages, "GradientMean", own_gradients)
+    monkeypatch.setattr(stages, "Reducer", Mock())
+    with nullcontext() if is_alone else pytest.raises(CheckFailed, match="gradient is off"):
+        stages._average_gradients(peer_group, rank, SMALL.diloco)
 
 
 def test_peak_memory_of_a_single_replica_is_judged_with_an_assumed_exchange(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -134,8 +250,9 @@ def test_peak_memory_of_a_single_replica_is_judged_with_an_assumed_exchange(monk
                 }
 
     run = SimpleNamespace(steps=steps, commits=[{}], wait_for=wait_for, sync_figures=lambda **_: {"sync_s": 1})
+    run.wait_for_step = partial(runs._WatchedRun.wait_for_step, run)
     trial: Any = SimpleNamespace(figures={})
-    monkeypatch.setattr(runs, "_start_run", lambda *_: nullcontext(run))
+    monkeypatch.setattr(runs, "start_run", lambda *_: nullcontext(run))
     monkeypatch.setattr(runs, "usable_memory", lambda: SimpleNamespace(total=10**15))
 
     runs.check_model(trial, config, 8)
