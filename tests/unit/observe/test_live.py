@@ -111,7 +111,8 @@ def test_without_a_terminal_a_verbose_view_has_a_plain_line_for_everything() -> 
     ]
     for line in [
         "    0.5 s  replica 1 is starting on node-1, pid 101",
-        "    5.2 s  step 1/60  replica 0  loss:  8.00000  grad_norm:  1.2500  lr: 1.00e-03  tokens/s: 1,234  tps: 1,234",
+        "    5.2 s  step 1/60  replica 0  loss:  8.00000  grad_norm:  1.2500  lr: 1.00e-03  tokens/s: 1,234"
+        "  tps: 1,234",
         "    6.7 s  replica 0 has spare processes for a quick restart, started in 1.50 s",
         "    8.0 s  fault injected: kill in replica 0 rank 0",
         "    8.2 s  replica 0 rank 0 failed at step 25: killed by SIGKILL, noticed after 0.20 s",
