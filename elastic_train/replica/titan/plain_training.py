@@ -15,13 +15,14 @@ from torchtitan.tools.logging import init_logger
 from torchtitan.trainer import Trainer
 
 from elastic_train.config import RunConfig
+from elastic_train.data.run_data import RunData, data_of
 from elastic_train.replica.compilation.compiler_fixes import adapt_compiler
 from elastic_train.replica.titan.translate import translate
 
 
-def data_parallel_config(config: RunConfig, run_dir: Path) -> Trainer.Config:
+def data_parallel_config(config: RunConfig, run_dir: Path, data: RunData | None = None) -> Trainer.Config:
     """Return torchtitan's config for the ranks of all replicas, as one job with their whole batch (HSDP)."""
-    one_replica, replicas = translate(config, slot=0, run_dir=run_dir), config.orchestrator.replicas
+    one_replica, replicas = translate(config, slot=0, run_dir=run_dir, data=data), config.orchestrator.replicas
     batch, degrees = one_replica.training.global_batch_size, one_replica.parallelism
     return replace(
         one_replica,
@@ -32,9 +33,13 @@ def data_parallel_config(config: RunConfig, run_dir: Path) -> Trainer.Config:
 
 
 def train_plainly(config: RunConfig, run_dir: Path) -> list[dict[str, Any]]:
-    """Train all steps as the rank that torchrun's variables describe. Return the steps that it has logged."""
+    """Train all steps as the rank that torchrun's variables describe. Return the steps that it has logged.
+
+    Args:
+        run_dir: of a run of the config. Data that is only found by its name would be read in another, slower way.
+    """
     init_logger()
-    trainer, steps = Trainer(data_parallel_config(config, run_dir)), list[dict[str, Any]]()
+    trainer, steps = Trainer(data_parallel_config(config, run_dir, data_of(run_dir))), list[dict[str, Any]]()
     adapt_compiler(trainer.model_parts, config)
     trainer.metrics_processor.sink = steps.append
     trainer.train()

@@ -233,7 +233,9 @@ def check_survival(
         shared = ",".join(itertools.islice(itertools.cycle(accelerators.ids), SURVIVAL_REPLICAS))
         variables = {accelerators.variable: shared, "NCCL_P2P_DISABLE": "1", "NCCL_SHM_DISABLE": "1"}
     config = survival_config(given, backend, len(accelerators.ids))
-    trial.figures |= {"backend": backend, "averaging": config.diloco.averaging, "settings": changed(config)}
+    # A run that changes to DiLoCo has done so before the first kill.
+    averaging = "gradients" if config.diloco.traits.outer_state is None else "updates"
+    trial.figures |= {"backend": backend, "averaging": averaging, "settings": changed(config)}
     with start_run(trial, config, variables) as run:
         run.wait_for_sync_of_all()
         try:

@@ -94,7 +94,7 @@ def _notes(config: RunConfig, given: RunConfig, accelerators: int) -> Iterator[s
     else:
         how_often = "every step" if diloco.traits.outer_state is None else f"every {diloco.sync_every} steps"
         yield (
-            f"{replicas} replicas averaged {how_often}, and torchtitan's at every step (HSDP), all inside this host: "
+            f"{replicas} replicas averaged {how_often}, and torchtitan every step (HSDP), all inside this host: "
             "your network may be slower"
         )
     if diloco.sync_every < given.diloco.sync_every and diloco.traits.outer_state is not None:
