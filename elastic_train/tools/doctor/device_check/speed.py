@@ -101,6 +101,9 @@ def _notes(config: RunConfig, given: RunConfig, accelerators: int) -> Iterator[s
         yield f"to save time, this synced every {diloco.sync_every} steps; your {given.diloco.sync_every} cost less"
     if passes_of(config) < passes_of(given):
         yield f"to save time, a step had {passes_of(config)} of your {passes_of(given)} micro-batches"
-    graphs = ", and without CUDA graphs, which torchtitan uses by default and a run cannot" if accelerators else ""
-    yield f"both trained with a run's model, optimizer and data loader{graphs}"
+    yield "both trained with a run's model, optimizer and data loader"
+    if accelerators:
+        yield "both trained without CUDA graphs, which torchtitan uses by default on NVIDIA's GPUs, and a run cannot"
+    else:
+        yield "on a CPU the exchange shares its cores with the training, so this says nothing about GPUs"
     yield "neither figure has the start, the compilation, evaluations, checkpoints, failures or your own data"
