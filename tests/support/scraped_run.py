@@ -28,7 +28,7 @@ def live_run(run_dir: Path) -> Path:
     config = "[diloco]\nsync_every = 20\n[checkpoint]\nenable = true\ninterval = 10\n"
     (run_dir / "config.toml").write_text(config, encoding="utf-8")
     lines = LineFile(run_dir / "metrics.jsonl")
-    lines.append(walkthrough.metrics(11.9, 1, 41, 6.0) | {"host": "node-1", **RESOURCES})
+    lines.append(walkthrough.metrics(11.9, 1, 41, 6.0) | {"tflops": 71.5, "mfu": 7.23, "host": "node-1", **RESOURCES})
     lines.close()
     lines = LineFile(run_dir / "events.jsonl")
     lines.append(walkthrough.event(11.9, "validated", 1, outer_step=2, inner_step=40, loss=6.5))
