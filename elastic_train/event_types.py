@@ -544,8 +544,8 @@ CAUSE_TYPES: Mapping[str, CauseType] = MappingProxyType(
             "something killed a process",
             "restarts in place",
             "If the console says `(out of memory)`, give the job more memory, put fewer replicas on the host, or "
-            "set `peer_ckpt.snapshots = 1` or `peer_ckpt.shared_memory = false`. SIGSEGV and SIGABRT come from "
-            "libraries: read the rank's log.",
+            "set `peer_ckpt.shared_memory = false`. Without periodic checkpoints, `peer_ckpt.snapshots = 1` helps too. "
+            "SIGSEGV and SIGABRT come from libraries: read the rank's log.",
         ),
         "proc_exit": CauseType(
             "a process left before it had trained to the end",

@@ -150,8 +150,8 @@ def judge_host(config: RunConfig, probe: Probe, host_memory: HostMemory) -> Iter
     is_local = config.scheduler.is_on_this_machine
     needed = needed_on_host(config, accelerated=bool(probe.accelerators) or not is_local)
     remedy = (
-        "lower peer_ckpt.snapshots to 1, set recovery.standby = false, use more "
-        "hosts for a replica, or fewer replicas on a host"
+        "use more hosts for a replica or fewer replicas on a host, set recovery.standby = false, or in a run without "
+        "periodic checkpoints lower peer_ckpt.snapshots to 1"
     )
     needs, has, free = map(messages.size, (needed, host_memory.total, host_memory.available))
     if not is_local:
