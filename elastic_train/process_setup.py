@@ -148,6 +148,23 @@ def quiet_torchao() -> None:
     logging.getLogger("torch.utils._pytree").addFilter(lambda record: "register_constant" not in record.getMessage())
 
 
+@contextmanager
+def hiding_torchao() -> Iterator[None]:
+    """Let imports in the block find no torchao, unless it is imported already.
+
+    torchtitan and transformers import it whenever it is installed, and it asks the GPU for its kind. That starts the
+    driver, which no fork of the process could then use.
+    """
+    if "torchao" in sys.modules:
+        yield
+        return
+    sys.modules["torchao"] = None  # type: ignore[assignment]
+    try:
+        yield
+    finally:
+        del sys.modules["torchao"]
+
+
 def current_folder() -> str:
     """Return the current folder, or the root if it was deleted. A run's paths are absolute, so either serves."""
     try:

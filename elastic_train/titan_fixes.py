@@ -21,7 +21,7 @@ import torchtitan.tools.utils as titan_utils
 from torch.distributed import distributed_c10d
 
 from elastic_train.device import detect
-from elastic_train.process_setup import quiet_torchao
+from elastic_train.process_setup import hiding_torchao, quiet_torchao
 
 DEVICE = detect()
 
@@ -72,19 +72,6 @@ if DEVICE.kind == "cpu":
     warnings.filterwarnings("ignore", message="In CPU autocast, but the target dtype is not supported")
 
 
-def _import_converters_without_torchao() -> None:
-    """torchtitan imports torchao whenever it is installed, and torchao asks the GPU for its kind.
-
-    That starts the driver, which no fork of the process could then use. So the fork server must not import it.
-    """
-    is_hidden = sys.modules.setdefault("torchao", None) is None  # type: ignore[arg-type]
-    try:
-        import_module("torchtitan.components.quantization")
-    finally:
-        if is_hidden:
-            del sys.modules["torchao"]
-
-
 def import_torchao() -> None:
     """Complete torchtitan's modules of converters, in a process that will use them. Raise ImportError if it cannot."""
     import_module("torchao")
@@ -95,4 +82,5 @@ def import_torchao() -> None:
 
 
 quiet_torchao()
-_import_converters_without_torchao()
+with hiding_torchao():
+    import_module("torchtitan.components.quantization")

@@ -56,7 +56,7 @@ def bench_host_memory(step_s: float, as_json: bool, flags: tuple[str, ...]) -> i
     that a GPU would hold are subtracted. All figures are bytes for each parameter:
 
     \b
-    fast_storage   the checkpoint is written within two intervals between syncs
+    fast_storage   the checkpoint is written within one interval between syncs
     slow_storage   the syncs follow each other at once, so the write outlasts them
     planned        the most that the dry run expects
 

@@ -37,6 +37,8 @@ class NcclCommunicator:
         self._backend: Any = None
         self._aborted = runtime.Event()
         self._launching = runtime.Lock()
+        self._has_launched = True
+        """False from the start of a launch until it succeeds."""
 
     def connect(self, setup: Setup) -> None:
         self._setup = setup
@@ -50,7 +52,9 @@ class NcclCommunicator:
                 tensor.record_stream(torch.cuda.current_stream())
         with self._launching:
             self._check(backend)
+            self._has_launched = False
             work = operation.start(backend, self._setup.backstop)
+            self._has_launched = True
         # Only the stream waits here.
         work.wait()
         has_ended = torch.cuda.current_stream().record_event().query if operation.tensor.is_cuda else work.is_completed
@@ -70,14 +74,16 @@ class NcclCommunicator:
             runtime.Thread(target=self._abort, args=(backend,), name="exchange_abort", daemon=True).start()
 
     def _abort(self, backend: Any) -> None:
-        """Abort the backend once no operation is being launched.
+        """Abort the backend, but never while NCCL may still be launching an operation.
 
         NCCL launches in a job of its own, which lasts while it connects to a peer for the first time. torch's abort
         first revokes the communicator, and NCCL 2.30 then frees that job twice: a peer's death would crash this
-        survivor. Waiting costs nothing. No kernel of this group runs during a launch, and the caller has gone on.
+        survivor. So this waits for the launch. If that fails, as by its timeout, the job may still be there, and the
+        backend is only dropped. No kernel of this group runs meanwhile, and the caller has gone on.
         """
         with self._launching:
-            backend.abort()
+            if self._has_launched:
+                backend.abort()
 
     def _check(self, backend: Any) -> None:
         if self._aborted.is_set():

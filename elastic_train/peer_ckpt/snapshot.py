@@ -140,5 +140,5 @@ class Loan:
         self.moments = moments
         self.has_ended = False
         """The borrower sets it, and then reads the snapshot no more."""
-        self.on_recall: Callable[[], None] = lambda: None
-        """The owner calls it before it overwrites the snapshot. The borrower must be done with it on return."""
+        self.on_recall: Callable[[Callable[[], None]], None] = lambda on_progress: None
+        """The owner calls it before it overwrites the snapshot. The borrower must have ended the loan on return."""

@@ -43,7 +43,7 @@ from elastic_train.replica.rank_setup import check_vocabulary, set_environment
 from elastic_train.replica.sync_events import SyncEvents
 from elastic_train.replica.titan.comm_traces import defer_traces_folder
 from elastic_train.replica.titan.garbage import GarbageCollector
-from elastic_train.replica.titan.gpu_kernels import backend_notes
+from elastic_train.replica.titan.gpu_kernels import backend_notes, require_same_exchange
 from elastic_train.replica.titan.padding import PaddingTrainer
 from elastic_train.replica.titan.quantization import quantization_notes
 from elastic_train.replica.titan.step_metrics import logging_rank
@@ -153,6 +153,7 @@ class ElasticTrainer(PaddingTrainer):
             tokenizer_size=self.tokenizer.get_vocab_size(),
             model_size=self.model_config.vocab_size,
         )
+        require_same_exchange(config, replica_group.gather_texts)
         for note in (*backend_notes(config), *quantization_notes(config, self.model_config)):
             self.context.sync_events.note_once(note, self.context.schedule.first, note)
         self.loop = TrainingLoop(self, engine_builder, events=events, drain_request=drain_request)

@@ -143,6 +143,17 @@ def test_an_8b_rank_compiles_for_an_h100_once_and_stays_within_the_dry_runs_memo
         assert 0.8 < way["peak_bytes"]["reserved"] / way["peak_bytes"]["estimated"] <= 1
 
 
+@pytest.mark.extended
+def test_an_8b_rank_compiles_its_float8_kernels_once(image: Image) -> None:
+    output_of(image.programs / "pip", "install", "--no-compile", "-c", OLDEST, "torchao")
+    float8 = ("--model.converters", "quantize.linear.float8", "--quantize.linear.float8.filter_fqns", "output")
+
+    figures = on_the_null_device(image, "--averaging", "diloco", "--replicas", "1", "--", *float8)["diloco"]
+
+    assert figures["compiler"]["kernels_compiled"] > 0 == figures["after_restart"]["kernels_compiled"]
+    assert figures["peak_bytes"]["reserved"] <= figures["peak_bytes"]["estimated"]
+
+
 def test_a_death_during_the_launch_of_a_collective_does_not_reach_nccls_double_free(image: Image) -> None:
     python = image.programs / "python"
 

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from elastic_train.replica.startup.fork_supervisor import RANK_MODULES, ForkSupervisor
+from elastic_train.config import ModelConfig, RunConfig
+from elastic_train.replica.startup.fork_supervisor import ForkSupervisor, rank_modules
 
 START_S = 120
 # A driver that remembers which processes have asked it.
@@ -52,7 +53,9 @@ def test_a_rank_with_an_accelerator_is_forked_and_asks_for_it_itself(
     monkeypatch.setenv("PYTHONPATH", f"{tmp_path}:{Path(__file__).parents[2]}")
     monkeypatch.setenv("OMP_NUM_THREADS", "2")
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
-    with ForkSupervisor({}, accelerators=True, modules=["made_up_driver", *RANK_MODULES, "made_up_rank"]):
+    # transformers imports torchao if it finds it, which asks the GPU for its kind.
+    modules = rank_modules(RunConfig(model=ModelConfig(name="transformers")))
+    with ForkSupervisor({}, accelerators=True, modules=["made_up_driver", *modules, "made_up_rank"]):
         command = [sys.executable, "-P", "-m", "elastic_train.replica.startup.rank_main"]
         proxy = subprocess.run(command, capture_output=True, text=True, timeout=START_S, env=os.environ, check=False)
     assert proxy.returncode == 0, proxy.stderr

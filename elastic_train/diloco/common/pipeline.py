@@ -64,8 +64,8 @@ def run_stages(
     try:
         _run_in_threads(len(buckets), run)
     except Exception:
-        # Queued copies would write into memory that a retry uses. These streams do end: an exchange returns only when
-        # its collective has, so none of them ever waits for a peer.
+        # Queued copies would write into memory that a retry uses. No stage queues work behind a collective that has
+        # not ended, so this does not wait for a peer.
         for stream in streams:
             stream.synchronize()
         raise

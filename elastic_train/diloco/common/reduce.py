@@ -110,9 +110,14 @@ class Reducer:
     A single member encodes nothing, and its feedback stays unchanged.
     """
 
-    def __init__(self, peer_group: PeerGroup, codec: Codec | None) -> None:
-        """``codec`` None sends float32."""
+    def __init__(self, peer_group: PeerGroup, codec: Codec | None, *, adds_in_order: bool = False) -> None:
+        """
+        Args:
+            codec: None sends float32.
+            adds_in_order: use no all-reduce even then. Its order of summation may differ between the ranks' groups.
+        """
         self.peer_group = peer_group
+        codec = codec or (FLOAT32 if adds_in_order else None)
         # The stages run in different threads, and a codec is not thread-safe.
         self._codecs = None if codec is None else _Codecs(codec, deepcopy(codec), deepcopy(codec))
 

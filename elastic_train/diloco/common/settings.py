@@ -53,6 +53,8 @@ class EngineSettings:
     tls: Tls | None = None
     quorums_before: int = 0
     """The highest quorum number displayed before this run attempt."""
+    adds_in_order: bool = False
+    """Whether ranks hold copies of parameters that must keep the same bits (``Reducer``)."""
     largest_step: float
     """About the most that an inner step moves one number of the model, in learning rates."""
 

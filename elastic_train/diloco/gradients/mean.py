@@ -92,6 +92,7 @@ class GradientMean:
         self._usual_additions = [0] * len(shards)
         """The same of the step before. A chunked loss or a pipeline adds to a gradient several times."""
         self._was_early = False
+        self._overlaps = False
         self._handles = [
             parameter.register_post_accumulate_grad_hook(partial(self._on_addition, index))  # type: ignore[no-untyped-call]
             for index, parameter in enumerate(self._parameters)
@@ -101,7 +102,7 @@ class GradientMean:
 
     def start(self, weights: Sequence[float], on_first_exchange: Callable[[], None]) -> None:
         """Start the sum in the background. ``weights`` are in the members' order: 1, or 0 for one without gradients."""
-        self._was_early = False
+        self._was_early = self._overlaps = False
         for stretch in self._stretches:
             stretch.unfinished, stretch.queued = len(stretch.ranges), []
             stretch.is_ready.clear()
@@ -119,7 +120,7 @@ class GradientMean:
         The first such pass only learns when a gradient is finished.
         """
         additions = [0] * len(self._parameters)
-        self._additions = additions if overlaps else None
+        self._additions, self._overlaps = additions if overlaps else None, overlaps
         try:
             yield
         finally:
@@ -213,6 +214,9 @@ class GradientMean:
             stretch = self._stretches[number]
             stretch.is_ready.wait()
             for event in stretch.queued:
+                if self._overlaps:
+                    # The pass still runs. Were the exchange begun, a stall of this device would look like a slow peer.
+                    event.synchronize()
                 torch.cuda.current_stream(self._device).wait_event(event)
             buckets[number].fill([Difference(self._values(part)) for part in stretch.ranges] if is_sender else ())
 

@@ -120,7 +120,8 @@ class StepRunner:
         self._shape = shape
         self._clipping = hooks.clipping()
         config = connections.config
-        reducer = Reducer(connections.peer_group, make_codec(config.gradient_compression))
+        codec = make_codec(config.gradient_compression)
+        reducer = Reducer(connections.peer_group, codec, adds_in_order=connections.settings.adds_in_order)
         self.mean = GradientMean(state.parameters, reducer, config.bucket_mb << 20, self._clipping.stage_ranks)
         self._passes: dict[MicroBatch, PassResult] = {}
         self._expert_counts = hooks.take_expert_counts().zero_()

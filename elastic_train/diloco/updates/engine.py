@@ -115,7 +115,9 @@ class ElasticEngine(OuterSync):
             request=connections.request,
             numbering=connections.numbering,
             peer_group=connections.peer_group,
-            reducer=Reducer(connections.peer_group, make_codec(config.compression)),
+            reducer=Reducer(
+                connections.peer_group, make_codec(config.compression), adds_in_order=connections.settings.adds_in_order
+            ),
             outer=lambda: OuterOptimizer.of(
                 connections.config, connections.live.schedule.momentum_share(self.outer_step)
             ),
@@ -210,6 +212,8 @@ class ElasticEngine(OuterSync):
         self._timing.publish_next_sync()
         if self._background is not None:
             return
+        if 2 * interval.done >= interval.quota - self._timing.overlap:
+            self._publisher.prepare_candidate_of(self._committed_state.fragments[interval.fragment])
         # Only a replica that the others need not wait for can fall behind.
         has_asked = self._stage is _Stage.ASKED_EARLY
         if has_asked or connections.config.grace_s is not None:

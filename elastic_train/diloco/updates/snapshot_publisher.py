@@ -33,6 +33,7 @@ from elastic_train.device import side_stream
 from elastic_train.diloco.engine import TrainerHooks
 from elastic_train.diloco.frozen import FROZEN_HASH
 from elastic_train.diloco.updates.outer_state import FlatFragment, OuterState
+from elastic_train.futures import in_daemon_thread
 from elastic_train.peer_ckpt.client import Destination
 from elastic_train.peer_ckpt.layout import TensorSpec
 from elastic_train.peer_ckpt.server import PeerServer
@@ -98,6 +99,7 @@ class SnapshotPublisher:
         self._published: list[Snapshot] = []
         self._kept: Snapshot | None = None
         self._spares: dict[FlatFragment, OuterState] = {}
+        self._new_spares: dict[FlatFragment, runtime.Future[OuterState]] = {}
         self._thread: runtime.Thread | None = None
         self._copied = runtime.Event()
         self._is_published = runtime.Event()
@@ -170,24 +172,37 @@ class SnapshotPublisher:
         return loan
 
     def retire(self, section: str) -> None:
-        """Invalidate ``section`` in all published snapshots."""
+        """Serve ``section`` of no published snapshot any more. Their memory stays as it is, and so does a loan."""
         self.wait_until_published()
         for snapshot in self._published:
-            self._retire_section(snapshot, section)
+            self._withdraw(snapshot, section)
+
+    def prepare_candidate_of(self, fragment: FlatFragment) -> None:
+        """Allocate spare memory in the background, if a checkpoint still reads the candidate of the coming sync.
+
+        Gigabytes take seconds to allocate and lock. In the sync, they would make this replica late for its peers.
+        """
+        has_spare = fragment in self._spares or fragment in self._new_spares
+        if has_spare or len(self._buffer_sets) == 1 or not self._is_published.is_set():
+            return
+        if any(self._loans_of(snapshot) for snapshot in self._serving(fragment.candidate)):
+            self._new_spares[fragment] = in_daemon_thread(fragment.new_state)
 
     def retire_candidate_of(self, fragment: FlatFragment) -> None:
         """Make the candidate of ``fragment`` safe to write. Older snapshots may still serve its memory."""
         self.wait_until_published()
         candidate = fragment.candidate
-        for snapshot in self._published:
-            if not any(tensor is candidate.anchor for tensor in snapshot.sections[OUTER].values()):
-                continue
+        for snapshot in self._serving(candidate):
             if fragment.candidate is candidate and self._keep_if_read(snapshot):
+                if (new_spare := self._new_spares.pop(fragment, None)) is not None:
+                    self._spares[fragment] = new_spare.result()
                 fragment.candidate = self._spares.get(fragment) or fragment.new_state()
                 self._spares[fragment] = candidate
             else:
                 self._retire_section(snapshot, OUTER)
-        self._published = [snapshot for snapshot in self._published if not snapshot.is_retired(OUTER)]
+        self._published = [
+            snapshot for snapshot in self._published if not snapshot.is_retired(OUTER) or self._loans_of(snapshot)
+        ]
 
     def make_room(self, sections: Collection[str]) -> Destination:
         """Free the candidates and the oldest buffer set, and return them as the destination of a transfer."""
@@ -212,6 +227,14 @@ class SnapshotPublisher:
 
         return destination
 
+    def _serving(self, state: OuterState) -> list[Snapshot]:
+        """Return the snapshots that have its memory."""
+        return [
+            snapshot
+            for snapshot in self._published
+            if any(tensor is state.anchor for tensor in snapshot.sections[OUTER].values())
+        ]
+
     def _take_over(self, previous_snapshot: Snapshot) -> None:
         """Make the tensors that were found in memory the first buffer set, unless they are the fragments' by now."""
         first = self._buffer_sets[0]
@@ -221,11 +244,11 @@ class SnapshotPublisher:
 
     def _keep_if_read(self, snapshot: Snapshot | None) -> bool:
         """Decide whether to keep a snapshot whose memory is due for reuse."""
-        if self._kept is not None and (self._kept.is_retired(OUTER) or not self._is_read(self._kept)):
+        if self._kept is not None and not self._is_read(self._kept):
             for section in (INNER, OUTER):
                 self._retire_section(self._kept, section)
             self._kept = None
-        if snapshot is None or snapshot.is_retired(OUTER) or len(self._buffer_sets) == 1:
+        if snapshot is None or len(self._buffer_sets) == 1:
             return False
         if self._kept is None and self._is_read(snapshot):
             self._kept = snapshot
@@ -233,8 +256,8 @@ class SnapshotPublisher:
 
     def _is_read(self, snapshot: Snapshot) -> bool:
         """Return whether a peer reads this snapshot, or a checkpoint does while no peer reads any."""
-        has_peer = any(published.is_being_read for published in self._published)
-        return snapshot.is_being_read or (bool(self._loans_of(snapshot)) and not has_peer)
+        by_peers = [each for each in self._published if each.is_being_read and not each.is_retired(OUTER)]
+        return snapshot in by_peers if by_peers else bool(self._loans_of(snapshot))
 
     def _loans_of(self, snapshot: Snapshot) -> list[Loan]:
         return [loan for loan in self._loans if not loan.has_ended and loan.published() is snapshot]
@@ -247,9 +270,13 @@ class SnapshotPublisher:
             self._retire_section(buffer_set.snapshot, section)
 
     def _retire_section(self, snapshot: Snapshot, section: str) -> None:
-        """Retire a section before it is overwritten, for peers and for the next incarnation."""
+        """Retire a section before it is overwritten."""
         for loan in self._loans_of(snapshot):
-            loan.on_recall()
+            loan.on_recall(self._hooks.on_alive)
+        self._withdraw(snapshot, section)
+
+    def _withdraw(self, snapshot: Snapshot, section: str) -> None:
+        """Make a section unavailable to peers and to the next incarnation."""
         if self._memory is not None:
             self._memory.forget(snapshot)
         if not snapshot.is_retired(section):

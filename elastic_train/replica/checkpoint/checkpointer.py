@@ -99,7 +99,8 @@ class Checkpointer:
             info = self._gather_info(engine, full)
             # Keep only one copy on the host at a time.
             self._writer.join(self._record_progress)
-            copies = HostCopies(engine.lend_snapshot() if full else None, trains_on=not wait)
+            loan = engine.lend_snapshot() if full else None
+            copies = HostCopies(loan, trains_on=not wait, host_ranks=len(self._context.incarnation.ranks))
             entries = self._copy_state(engine, full, copies)
             if entries is None:
                 copies.close()

@@ -24,8 +24,8 @@ from elastic_train.replica.checkpoint.storage import NotWritten
 from elastic_train.tensors.shards import local
 
 _STAGING_BYTES = 32 << 20
-_ROOM_FACTOR = 16
-"""A placeholder is filled only if the host has so many times its size free. All its ranks fill theirs at once."""
+_ROOM_FACTOR = 2
+"""A recall copies only if the host has room for so many copies. The transfer that has caused it needs memory too."""
 
 
 class SnapshotPosition(NamedTuple):
@@ -44,23 +44,25 @@ class _Placeholder(NamedTuple):
 
 
 class HostCopies:
-    """The copies for one checkpoint. Its writer must ``read`` each of them, and in the end ``close``."""
+    """The copies for one checkpoint. Its writer must ``read`` each of them, then ``finish``, and always ``close``."""
 
-    def __init__(self, loan: Loan | None = None, *, trains_on: bool = True) -> None:
+    def __init__(self, loan: Loan | None = None, *, trains_on: bool = True, host_ranks: int = 1) -> None:
         """
         Args:
             loan: of the snapshot that has the trainer's current state. None: copy everything at once.
             trains_on: whether the rank trains during the write.
+            host_ranks: the replica's ranks on this host. All may have their loans recalled at once.
         """
         self._trains_on = trains_on
+        self._host_ranks = host_ranks
         self._loan = loan
         self._positions: dict[object, SnapshotPosition] = {}
         self._placeholders: dict[int, _Placeholder] = {}
-        """By their addresses."""
+        """By the addresses of their storages."""
         self._lock = runtime.Lock()
         self._failure = ""
         if loan is not None:
-            loan.on_recall = self._fill_placeholders
+            loan.on_recall = self._on_recall
             for name, tensor in loan.moments.items():
                 self.register(tensor, SnapshotPosition(INNER, name, 0))
 
@@ -85,14 +87,15 @@ class HostCopies:
         """Copy this rank's part of ``source`` into that of a contiguous host tensor with as many numbers."""
         flat = local(target).view(-1)
         if flat.numel() and (position := self._positions.get(_identity(source))) is not None:
-            self._placeholders[flat.data_ptr()] = _Placeholder(flat, position)
+            self._placeholders[flat.untyped_storage().data_ptr()] = _Placeholder(flat, position)
         else:
             _copy_to_host(flat, local(source.detach()).reshape(-1))
 
     def prepare(self, on_progress: Callable[[], None]) -> None:
         """In the writer's thread, do now what a recall that is sure to come would make the trainer wait for."""
         if self._trains_on and (loan := self._loan) is not None and loan.is_short:
-            self._fill_placeholders(on_progress)
+            with self._lock:
+                self._fill_placeholders(on_progress)
 
     def read(self, tensor: torch.Tensor) -> torch.Tensor:
         """Return the numbers of a plain tensor of the state, in memory that will not change. For any thread.
@@ -103,13 +106,15 @@ class HostCopies:
         with self._lock:
             if self._failure:
                 raise NotWritten(self._failure)
-            placeholder = self._placeholders.get(tensor.data_ptr())
-            return tensor if placeholder is None else self._in_snapshot(placeholder).clone().view_as(tensor)
+            if (placeholder := self._placeholders.get(tensor.untyped_storage().data_ptr())) is None:
+                return tensor
+            return self._in_snapshot(placeholder).to(tensor.dtype, copy=True).view_as(tensor)
 
-    def verify(self) -> None:
-        """Raise ``NotWritten`` unless all that was read is the committed state. A write may take hours."""
+    def finish(self) -> None:
+        """End the loan. Raise ``NotWritten`` unless all that was read is the committed state: it may take hours."""
         with self._lock:
             self._check_snapshot()
+            self._end_loan()
             if self._failure:
                 raise NotWritten(self._failure)
 
@@ -119,24 +124,27 @@ class HostCopies:
             self._failure = self._failure or "it was given up"
             self._end_loan()
 
-    def _fill_placeholders(self, on_progress: Callable[[], None] = lambda: None) -> None:
-        """Fill all of them, also those that were read: after an outage of a store the file begins anew."""
+    def _on_recall(self, on_progress: Callable[[], None]) -> None:
         with self._lock:
-            self._check_snapshot()
-            for placeholder in () if self._failure else self._placeholders.values():
-                if usable_memory().available < _ROOM_FACTOR * placeholder.flat.nbytes:
-                    self._failure = (
-                        "training needs the memory that it was being written from, and the host has no room for a "
-                        "copy: give the replicas more memory, or use faster storage"
-                    )
-                    break
-                placeholder.flat.copy_(self._in_snapshot(placeholder))
-                on_progress()
-            self._end_loan()
+            size = sum(placeholder.flat.nbytes for placeholder in self._placeholders.values())
+            if usable_memory().available < _ROOM_FACTOR * self._host_ranks * size:
+                self._failure = (
+                    "training needs the memory that it was being written from, and the host has no room for a copy: "
+                    "give the replicas more memory, or use faster storage"
+                )
+            self._fill_placeholders(on_progress)
+
+    def _fill_placeholders(self, on_progress: Callable[[], None]) -> None:
+        """Fill all of them, also those that were read: after an outage of a store the file begins anew."""
+        self._check_snapshot()
+        for placeholder in () if self._failure else self._placeholders.values():
+            placeholder.flat.copy_(self._in_snapshot(placeholder))
+            on_progress()
+        self._end_loan()
 
     def _check_snapshot(self) -> None:
         """A rank that has stopped writes what it has: it may be the last with that commit, and no retry would help."""
-        if self._trains_on and self._loan is not None and not is_intact(self._loan.published()):
+        if self._trains_on and self._loan is not None and not self._failure and not is_intact(self._loan.published()):
             self._failure = "the state has changed in memory since its commit: check the host's memory"
 
     def _in_snapshot(self, placeholder: _Placeholder) -> torch.Tensor:

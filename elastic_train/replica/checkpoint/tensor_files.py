@@ -58,6 +58,7 @@ class TensorFiles(dcp.FileSystemWriter):
         # Item by item, because torch's writer holds all tensors of a plan until its end.
         plans = [dataclasses.replace(plan, items=[item]) for item in plan.items]
         results = self._write_file(name, lambda: [result for each in plans for result in write(each, reader).value()])
+        self._copies.finish()
         future: Future[list[WriteResult]] = Future()
         future.set_result([self._measured(result, name) for result in results])
         return future

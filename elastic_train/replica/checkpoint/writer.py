@@ -242,8 +242,6 @@ class CheckpointWriter:
                                 staging.prepare()
                         files = TensorFiles(staging, progress, copies)
                         dcp.save(dict(state), storage_writer=files, process_group=group)
-                        with _fail_together(group):
-                            copies.verify()
                     with _fail_together(group), progress.in_storage():
                         checkpoint = self._finish(files, staging, info, progress) if self._is_rank_0 else None
                 if checkpoint is not None:

@@ -25,6 +25,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NoReturn
 
+from elastic_train.process_setup import hiding_torchao
 from elastic_train.replica.startup.fork_folder import SERVER_VARIABLE
 from elastic_train.replica.startup.rank_main import run_here
 from elastic_train.replica.startup.rank_parent import fork_rank, reply
@@ -59,7 +60,7 @@ def main() -> None:
 
     from elastic_train.device import assume_cuda_available, detect, fork_has_device
 
-    with assume_cuda_available(accelerators == "yes"):
+    with assume_cuda_available(accelerators == "yes"), hiding_torchao():
         for name in modules:
             import_module(name)
         device = detect()

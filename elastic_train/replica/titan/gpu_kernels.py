@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from elastic_train import titan_fixes  # isort: skip  (must come before the rest of torchtitan)
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from importlib import import_module
 
 import torch
@@ -57,6 +57,14 @@ def backend_notes(config: RunConfig) -> Iterator[str]:
     """Yield a note if ``choose_backends`` has not followed the config."""
     if lack := _exchange_lack(config):
         yield f"{setting_text(config, _EXCHANGE)} {lack}; the tokens travel by all-to-all instead"
+
+
+def require_same_exchange(config: RunConfig, gather_texts: Callable[[str], list[str]]) -> None:
+    """Raise ``ConfigError`` if only some of the replica's ranks have fallen back. They would wait for each other."""
+    lacks = gather_texts(_exchange_lack(config)) if _wanted_exchange(config) == "deepep" else []
+    if any(lacks) and not all(lacks):
+        rank, lack = next((rank, lack) for rank, lack in enumerate(lacks) if lack)
+        raise ConfigError(f'on rank {rank}, {setting_text(config, _EXCHANGE)} {lack}; "standard" works on any GPU')
 
 
 def uses_symmetric_memory(config: RunConfig) -> bool:

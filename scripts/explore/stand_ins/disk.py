@@ -103,6 +103,7 @@ def save(entries: Mapping[str, Any], *, storage_writer: TensorFiles, process_gro
             read = storage_writer.copies.read
             entries = {**entries, "moments": {name: read(each).numpy() for name, each in entries["moments"].items()}}
         storage_writer.enclose(_file_of(DISTRIBUTED.get_rank()), pickle.dumps(entries))
+        storage_writer.copies.finish()
     except (OSError, NotWritten) as error:
         outcome = error
     for other in process_group.start("save", outcome)():

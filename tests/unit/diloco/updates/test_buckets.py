@@ -10,9 +10,10 @@ from elastic_train.diloco.common.peer_collectives import PeerGroup
 from elastic_train.diloco.common.pipeline import run_stages
 from elastic_train.diloco.common.reduce import Reducer
 from elastic_train.diloco.updates.buckets import Averager
-from elastic_train.diloco.updates.outer_optimizer import OuterOptimizer
+from elastic_train.diloco.updates.outer_optimizer import PLAIN_MEAN, OuterOptimizer
 from elastic_train.diloco.updates.outer_state import FlatFragment, OuterState
 from elastic_train.exchange.reconfigurable_group import Group
+from tests.support.peer_groups import members
 
 CPU = torch.device("cpu")
 SIZES = (5, 600_001, 127, 0, 256, 300_000, 130)
@@ -82,3 +83,25 @@ def test_a_stage_that_fails_ends_all_of_them(failing, number):
     with pytest.raises(ZeroDivisionError):
         run_stages(CPU, range(8), *stages)
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("sync_")]
+
+
+@pytest.mark.parametrize("adds_in_order", [False, True])
+def test_what_ranks_hold_alike_is_added_in_the_members_order_and_not_the_librarys(adds_in_order):
+    """Buffers always are. gloo's ring begins each part of an all-reduce at another member."""
+    weights, updates = [0.5, 0.25, 0.25], [noise(seed)[:3000] for seed in range(3)]
+    in_order = updates[0] * weights[0] + updates[1] * weights[1] + updates[2] * weights[2]
+
+    def mean(rank):
+        model = nn.ParameterList([torch.zeros(3000)])
+        model.register_buffer("bias", torch.zeros(3000))
+        fragment = FlatFragment(model, device=CPU, pin_memory=False)
+        for tensor in (model[0], model.bias):
+            tensor.data += updates[rank]
+        reducer = Reducer(group.peer_groups[rank], None, adds_in_order=adds_in_order)
+        Averager(reducer, 4096).run(fragment, PLAIN_MEAN, weights)
+        return fragment.candidate.anchor.split(3000)
+
+    with members(3) as group:
+        for parameters, buffers in group.each(mean):
+            assert torch.equal(buffers, in_order)
+            assert torch.equal(parameters, in_order) is adds_in_order

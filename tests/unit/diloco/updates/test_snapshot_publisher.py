@@ -37,6 +37,8 @@ class Rank:
         self.points.append(point)
         self.at_copy()
 
+    def on_alive(self) -> None: ...
+
     def moments(self) -> Mapping[str, torch.Tensor]:
         return {"0.0.exp_avg": self.exp_avg, "0.0.step": self.step}
 
@@ -438,7 +440,7 @@ def test_a_snapshot_is_lent_before_it_is_made_and_recalled_before_it_is_overwrit
     assert publishing.publisher.lend() is None
     publishing.publisher.publish(HEADER)
     loan = publishing.publisher.lend()
-    loan.on_recall = lambda: recalled.append(float(loan.published().sections[INNER]["0.0.step"]))
+    loan.on_recall = lambda _: recalled.append(float(loan.published().sections[INNER]["0.0.step"]))
     may_copy.set()
     publishing.publisher.wait_until_copied()
     publishing.rank.optimizer_steps()
@@ -452,7 +454,7 @@ def test_a_snapshot_is_lent_before_it_is_made_and_recalled_before_it_is_overwrit
 def test_a_lent_snapshot_is_kept_in_one_spare_until_its_loan_ends(publishing: Publishing) -> None:
     lent = train_and_show(publishing, 0)
     before, loan = content(lent), publishing.publisher.lend()
-    loan.on_recall = lambda: pytest.fail("the loan was recalled")
+    loan.on_recall = lambda _: pytest.fail("the loan was recalled")
 
     for outer_step in range(1, 9):
         train_and_show(publishing, outer_step)
@@ -465,12 +467,45 @@ def test_a_lent_snapshot_is_kept_in_one_spare_until_its_loan_ends(publishing: Pu
     assert len({shown.sections[INNER]["0.0.exp_avg"].data_ptr() for shown in publishing.server.shown}) == 2
 
 
+def test_a_catch_up_leaves_a_lent_snapshot_in_its_memory(publishing: Publishing) -> None:
+    lent = train_and_show(publishing, 0)
+    before, loan = content(lent), publishing.publisher.lend()
+    loan.on_recall = lambda _: pytest.fail("the loan was recalled")
+
+    for outer_step in range(1, 7):
+        publishing.publisher.make_room([OUTER])
+        for section in (INNER, OUTER):
+            publishing.publisher.retire(section)
+        train_and_show(publishing, outer_step)
+
+    assert lent.is_retired(OUTER)
+    assert content(lent) == before
+
+
+def test_the_spare_for_a_slow_write_is_allocated_ahead_and_not_by_the_sync(publishing: Publishing, monkeypatch) -> None:
+    fragment, threads = publishing.fragments[0], []
+    new_state = fragment.new_state
+    monkeypatch.setattr(fragment, "new_state", lambda: (threads.append(threading.current_thread()), new_state())[1])
+    train_and_show(publishing, 0)
+    loan = publishing.publisher.lend()
+    publishing.publisher.prepare_candidate_of(fragment)
+    assert not publishing.publisher._new_spares
+
+    for outer_step in range(1, 6):
+        publishing.publisher.prepare_candidate_of(fragment)
+        train_and_show(publishing, outer_step)
+
+    assert not loan.published().is_retired(OUTER)
+    assert len(threads) == 1
+    assert threads[0] is not threading.current_thread()
+
+
 @pytest.mark.parametrize("read_step", [1, 2, 5])
 def test_a_peer_that_reads_a_later_snapshot_has_the_loan_recalled(publishing: Publishing, read_step: int) -> None:
     lent, recalled = train_and_show(publishing, 0), []
     before, loan = content(lent), publishing.publisher.lend()
 
-    def on_recall() -> None:
+    def on_recall(_) -> None:
         recalled.append(content(lent))
         loan.has_ended = True
 

@@ -47,7 +47,10 @@ class Rank:
         self.replica, self.recorded = make_replica(), RecordedWriter(folder / "checkpoints")
         (self.fragment,) = fragments = flatten(self.replica.model_parts, device=torch.device("cpu"), pin_memory=False)
         hooks = SimpleNamespace(
-            on_fault_point=lambda point: None, counters=dict, moments=lambda: moments(self.replica.optimizers)
+            on_fault_point=lambda point: None,
+            counters=dict,
+            on_alive=list,
+            moments=lambda: moments(self.replica.optimizers),
         )
         server = SimpleNamespace(publish=lambda snapshot: None)
         self.publisher = SnapshotPublisher(server, fragments, hooks, snapshots=snapshots)
@@ -127,10 +130,15 @@ def test_a_single_snapshot_is_copied_before_the_storage_is_asked(tmp_path):
 
 def test_a_checkpoint_is_given_up_rather_than_exhaust_the_hosts_memory(tmp_path, monkeypatch):
     rank = Rank(tmp_path)
-    monkeypatch.setattr(host_copies, "usable_memory", lambda: SimpleNamespace(available=0))
+    rank.commit()
+    placeholders = [placeholder.flat.fill_(7) for placeholder in rank.copies._placeholders.values()]
+    # Room for the copy, but for nothing beside it.
+    room = SimpleNamespace(available=sum(flat.nbytes for flat in placeholders))
+    monkeypatch.setattr(host_copies, "usable_memory", lambda: room)
 
-    rank.publisher.retire(INNER)
+    rank.publisher.make_room([INNER, OUTER])
 
+    assert all((flat == 7).all() for flat in placeholders)
     with pytest.raises(NotWritten, match="no room for a copy"):
         rank.finish()
     assert not rank.recorded.saved
@@ -143,7 +151,8 @@ def test_a_snapshot_that_is_damaged_during_the_write_gives_no_checkpoint(tmp_pat
 
     rank.publisher.newest.sections[section][name].view(-1).view(torch.int32)[0] ^= 1
     if is_recalled:
-        rank.publisher.retire(INNER)
+        rank.commit()
+        rank.publisher.make_room([INNER, OUTER])
 
     with pytest.raises(NotWritten, match="changed in memory"):
         rank.finish()

@@ -10,7 +10,7 @@ from torchtitan.models.common import token_dispatcher
 from torchtitan.models.common.attention import VarlenAttention
 
 from elastic_train.config import ConfigError
-from elastic_train.replica.titan.gpu_kernels import backend_notes
+from elastic_train.replica.titan.gpu_kernels import backend_notes, require_same_exchange
 from tests.support.gpu_models import claim_gpu, tiny_config, translated
 
 ATTENTION, EXCHANGE = "model.attn_backend", "parallelism.expert_parallel_comm_backend"
@@ -118,3 +118,12 @@ def test_a_config_with_deepep_trains_without_it_as_in_earlier_releases(monkeypat
     (note,) = backend_notes(tiny_config(flags))
     assert reason in note
     assert note.endswith("the tokens travel by all-to-all instead")
+
+
+def test_deepep_on_only_some_hosts_of_a_replica_is_named_and_does_not_hang(with_libraries):
+    config = tiny_config(QWEN | {EXCHANGE: "deepep"})
+
+    require_same_exchange(config, lambda own: [own, own])
+    require_same_exchange(config, lambda own: ["needs DeepEP 2"] * 2)
+    with pytest.raises(ConfigError, match=r"on rank 1, .* needs DeepEP 2"):
+        require_same_exchange(config, lambda own: [own, "needs DeepEP 2"])
