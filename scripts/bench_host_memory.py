@@ -47,7 +47,7 @@ class _Peak(NamedTuple):
 
 
 @click.command(context_settings=CONTEXT)
-@click.option("--step_s", default=5.0, show_default=True, help="Seconds between two syncs, when storage keeps pace.")
+@click.option("--step_s", default=15.0, show_default=True, help="Seconds in which the larger checkpoint is written.")
 @JSON
 @FLAGS
 def bench_host_memory(step_s: float, as_json: bool, flags: tuple[str, ...]) -> int:
@@ -66,7 +66,9 @@ def bench_host_memory(step_s: float, as_json: bool, flags: tuple[str, ...]) -> i
     os.environ |= {"MALLOC_MMAP_THRESHOLD_": "65536", "OMP_NUM_THREADS": "1"}
     figures = {}
     for name, interval_s in (("fast_storage", step_s), ("slow_storage", 0)):
-        small, large = (_peak(layers, ("--debug.min_step_s", str(interval_s), *flags)) for layers in _LAYERS)
+        small, large = (
+            _peak(layers, ("--debug.min_step_s", str(interval_s * layers / max(_LAYERS)), *flags)) for layers in _LAYERS
+        )
         if large.outlasts != (interval_s == 0):
             raise click.ClickException(f"the write did not take the time that {name} needs: try another --step_s")
         parameters = large.parameters - small.parameters
