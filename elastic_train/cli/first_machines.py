@@ -13,21 +13,22 @@ from typing import NamedTuple
 
 from elastic_train.cli.first_answers import USUAL_REPLICAS, Entry, InitAnswers
 from elastic_train.config import ConfigError, RunConfig
-from elastic_train.config.accelerator_limits import shared_torch_note
+from elastic_train.config.accelerator_limits import shared_torch_note, uses_nccl_on_cuda
 from elastic_train.config.errors import WARNING
+from elastic_train.config.model.schema import model_title
 from elastic_train.config.scheduler import host_list
+from elastic_train.config.scheduler.slurm_checks import time_limit_notes, time_limit_s
 from elastic_train.observe.messages import size as size_text
 from elastic_train.orchestrator import visible_devices
-from elastic_train.tools.planning.job_notes import HostNeeds, job_notes
+from elastic_train.tools.planning.job_notes import HostNeeds, gpu_memory_notes, job_notes
 from elastic_train.tools.planning.memory import memory_of, needed_on_host
 from elastic_train.tools.planning.plan import counted
 
 _NODE_GPUS = 8
-_USUAL_GPU_BYTES = 72e9
-"""Nine tenths of an H100: the estimate leaves out fragmentation."""
 _SHARED_MEMORY_GIB = 8
 """For each GPU of a pod."""
 _MANY_REPLICAS, _MANY_NODES = 8, 8
+_HOUR_S = 3600
 _HOST = re.compile(r"(?:\[[^\[\]]*\]|[^\s,])+")
 """A comma in brackets belongs to a range, as in node[1-4,7]."""
 
@@ -84,6 +85,11 @@ def layout_of(answers: InitAnswers, *, is_large: bool) -> NodeLayout:
             f"{' '.join(given)} do not fit together: each replica must get whole nodes, or each node whole replicas. "
             "--nodes counts those of the whole run, and --gpus those of one replica"
         )
+    if nodes and per_node > _NODE_GPUS and not answers.gpus_per_node:
+        raise ConfigError(
+            f"--nodes {nodes} --replicas {replicas} --gpus {gpus} put {per_node} GPUs on a node: if yours have that "
+            f"many, add --gpus_per_node {per_node}. --gpus counts those of one replica, and not of the whole run"
+        )
     return NodeLayout(replicas, gpus, hosts, sharing)
 
 
@@ -108,22 +114,21 @@ def machine_entries(answers: InitAnswers, layout: NodeLayout, needs: HostNeeds |
         return
     yield Entry("orchestrator.hosts_per_replica", layout.hosts, "Nodes of each replica. It restarts as a whole.")
     yield Entry("scheduler.kind", answers.scheduler)
-    yield Entry(
-        "scheduler.python", answers.python, "The hosts' Python with elastic_train; empty: the same path as here."
-    )
-    yield from _cluster(answers, layout)
+    usual = "the controller's, in its pod python3" if answers.scheduler == "kubernetes" else "the same path as here"
+    yield Entry("scheduler.python", answers.python, f"The hosts' Python with elastic_train; empty: {usual}.")
+    yield from _cluster_entries(answers, layout)
     match answers.scheduler:
         case "ssh":
             yield Entry("scheduler.hosts", _HOST.findall(answers.hosts), "ssh must need no password.")
         case "slurm":
-            yield from _slurm(answers, layout, needs)
+            yield from _slurm_entries(answers, layout, needs)
         case "kubernetes":
-            yield from _pods(answers, layout.gpus_on_host, needs)
+            yield from _pod_entries(answers, layout.gpus_on_host, needs)
         case "skypilot":
-            yield from _cloud(answers, layout.gpus_on_host, needs)
+            yield from _cloud_entries(answers, layout.gpus_on_host, needs)
 
 
-def _cluster(answers: InitAnswers, layout: NodeLayout) -> Iterator[Entry]:
+def _cluster_entries(answers: InitAnswers, layout: NodeLayout) -> Iterator[Entry]:
     """Yield what holds with every scheduler."""
     comment = "How long ready replicas wait for the others' hosts. A late one joins with a peer's state."
     yield Entry("orchestrator.start_timeout_s", 1800.0, comment)
@@ -151,7 +156,7 @@ def _cluster(answers: InitAnswers, layout: NodeLayout) -> Iterator[Entry]:
         yield Entry("scheduler.cool_down_s", 600.0, "A host that has failed is avoided this long: it may fail again.")
 
 
-def _slurm(answers: InitAnswers, layout: NodeLayout, needs: HostNeeds | None) -> Iterator[Entry]:
+def _slurm_entries(answers: InitAnswers, layout: NodeLayout, needs: HostNeeds | None) -> Iterator[Entry]:
     section = "scheduler.slurm"
     yield Entry(f"{section}.partition", answers.partition, "Empty: the cluster's default.")
     yield Entry(f"{section}.account", "")
@@ -170,7 +175,7 @@ def _slurm(answers: InitAnswers, layout: NodeLayout, needs: HostNeeds | None) ->
     yield Entry(f"{section}.controller_time_limit", answers.time_limit or f"{controller_days}-00:00:00", comment)
 
 
-def _pods(answers: InitAnswers, gpus: int, needs: HostNeeds | None) -> Iterator[Entry]:
+def _pod_entries(answers: InitAnswers, gpus: int, needs: HostNeeds | None) -> Iterator[Entry]:
     section, gpu = "scheduler.kubernetes", answers.gpu_type or "nvidia.com/gpu"
     comment = "The controller may create and delete any pod and Secret in it. The volumes' claims must be there."
     yield Entry(f"{section}.namespace", answers.namespace or "default", comment)
@@ -190,7 +195,7 @@ def _pods(answers: InitAnswers, gpus: int, needs: HostNeeds | None) -> Iterator[
         yield Entry("job.dump_folder", answers.volume.partition(":")[2], comment)
 
 
-def _cloud(answers: InitAnswers, gpus: int, needs: HostNeeds | None) -> Iterator[Entry]:
+def _cloud_entries(answers: InitAnswers, gpus: int, needs: HostNeeds | None) -> Iterator[Entry]:
     section = "scheduler.skypilot"
     yield Entry(f"{section}.accelerators", f"{answers.gpu_type or 'H100'}:{gpus}" if gpus else "")
     if needs:
@@ -208,28 +213,28 @@ def layout_lines(layout: NodeLayout, config: RunConfig) -> Iterator[str]:
     nodes = min(layout.nodes, len(config.scheduler.hosts) or layout.nodes)
     yield f"{counted(layout.replicas, 'replica')} on {counted(nodes, 'node')}: a replica has {each}"
     on_gpu = f"{size_text(memory_of(config).on_device)} on each GPU, and " if layout.gpus else ""
-    on_host = size_text(needed_on_host(config, accelerated=bool(layout.gpus)))
-    yield f"by the dry run's estimate it needs {on_gpu}{on_host} of a node's memory"
+    # The estimate is that of one job, or of a whole host of ssh.
+    jobs = 1 if config.scheduler.kind == "ssh" else min(layout.replicas, layout.replicas_per_node)
+    on_host = size_text(jobs * needed_on_host(config, accelerated=bool(layout.gpus)))
+    shared = f" for the {jobs} replicas on it" if jobs > 1 else ""
+    yield f"by the dry run's estimate it needs {on_gpu}{on_host} of a node's memory{shared}"
 
 
 def cluster_notes(answers: InitAnswers, layout: NodeLayout, config: RunConfig) -> Iterator[str]:
     """Yield what init had to assume of a cluster, and what its jobs would lack."""
-    if layout.hosts > 1 and not (answers.gpus_per_node or answers.nodes):
-        yield f"a node is assumed to have at most {_NODE_GPUS} GPUs: if yours differ, give --gpus_per_node"
-    if layout.gpus and (on_gpu := memory_of(config).on_device) > _USUAL_GPU_BYTES:
+    if layout.replicas == 1:
         yield (
-            f"{WARNING}each GPU needs about {size_text(on_gpu)}, which is too much for one of 80 GB: unless yours are "
-            "larger, give a replica more --gpus"
+            f"{WARNING}with one replica, any failure stops the training, and loses the steps since the last "
+            "checkpoint: give --replicas 2 or more. --gpus counts the GPUs of one replica, and not of the whole run"
         )
+    if layout.gpus:
+        yield from _gpu_notes(answers, layout, config)
+    elif answers.gpus is None and answers.scheduler != "ssh":
+        yield f"the jobs ask for no GPU, so {model_title(config.model)} trains on CPUs: see --size and --gpus"
+    if answers.scheduler == "slurm":
+        yield from _time_notes(answers, config)
     if answers.gpus_per_node and config.replicas_per_host > layout.replicas_per_node:
         yield f"{WARNING}the replicas need the GPUs of {layout.nodes} hosts: name more --hosts"
-    if answers.scheduler == "slurm" and not answers.time_limit:
-        slurm = config.scheduler.slurm
-        yield (
-            f"the replicas' jobs have the time limit {slurm.time_limit}, and the controller's has "
-            f"{slurm.controller_time_limit}. If the partition allows less, they never start: give its limit as "
-            "--time_limit"
-        )
     if answers.scheduler == "kubernetes" and not answers.namespace:
         # The user's claims and Secrets belong to one namespace, so init cannot choose another.
         yield (
@@ -238,5 +243,34 @@ def cluster_notes(answers: InitAnswers, layout: NodeLayout, config: RunConfig) -
         )
     if answers.scheduler == "skypilot" and not answers.image:
         yield "the machines need elastic_train: set scheduler.skypilot.setup and scheduler.python (docs/skypilot.md)"
-    yield from filter(None, [shared_torch_note(config)])
     yield from job_notes(config)
+
+
+def _gpu_notes(answers: InitAnswers, layout: NodeLayout, config: RunConfig) -> Iterator[str]:
+    of_node = layout.gpus_on_host * layout.replicas_per_node
+    may_idle = of_node < _NODE_GPUS and (answers.nodes or answers.scheduler == "slurm")
+    if not answers.gpus_per_node and (may_idle or (layout.hosts > 1 and not answers.nodes)):
+        yield (
+            f"a node is assumed to have {counted(of_node, 'GPU')}, and any further ones stay idle: if yours differ, "
+            "give --gpus_per_node"
+        )
+    yield from gpu_memory_notes(config)
+    if shared_torch := shared_torch_note(config):
+        yield shared_torch
+    if uses_nccl_on_cuda(config) and "needs torch" not in shared_torch:
+        yield 'diloco.backend = "nccl" needs torch 2.14 or newer on hosts with CUDA: with an older one, write "gloo"'
+    if config.diloco.backend == "nccl" and answers.scheduler == "kubernetes":
+        yield "to use RDMA, the pods must ask for its devices too: see the workers' pods in docs/kubernetes.md"
+
+
+def _time_notes(answers: InitAnswers, config: RunConfig) -> Iterator[str]:
+    slurm = config.scheduler.slurm
+    if not answers.time_limit:
+        yield (
+            f"the replicas' jobs have the time limit {slurm.time_limit}, and the controller's has "
+            f"{slurm.controller_time_limit}. If the partition allows less, they never start: give its limit as "
+            "--time_limit"
+        )
+    elif 0 < (limit_s := time_limit_s(answers.time_limit) or 0) < _HOUR_S:
+        yield f"--time_limit {answers.time_limit} is {limit_s / 60:g} minutes: write hours as 12:00:00"
+    yield from time_limit_notes(config)

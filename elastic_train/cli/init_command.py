@@ -14,10 +14,12 @@ import click
 
 from elastic_train.cli.repeated_flags import override_note
 from elastic_train.cli.suggestions import command_line
-from elastic_train.config import ConfigError, EnvironmentProblem
+from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
 from elastic_train.config.errors import note_lines
 from elastic_train.config.model.flavors import FLAVORS, Flavor
 from elastic_train.config.model.schema import TRANSFORMERS
+from elastic_train.config.scheduler import kubernetes_forms
+from elastic_train.config.scheduler.slurm_checks import shortest_limit_s, time_limit_s
 from elastic_train.number_flags import FiniteFloat
 
 if TYPE_CHECKING:
@@ -231,6 +233,23 @@ def _check_flags(answers: InitAnswers) -> None:
             raise click.UsageError(f"--{name} needs --scheduler {' or '.join(schedulers)}")
     if (needed := _NEEDED.get(answers.scheduler)) and not getattr(answers, needed):
         raise click.UsageError(f"--scheduler {answers.scheduler} needs --{needed}")
+    _check_forms(answers)
+
+
+def _check_forms(answers: InitAnswers) -> None:
+    """Refuse a value under its flag's name. The checks of the config would name keys that the user has not typed."""
+    if answers.volume:
+        try:
+            kubernetes_forms.volume(answers.volume)
+        except ValueError:
+            raise click.UsageError(f"--volume {answers.volume!r} is not CLAIM:/PATH, as runs:/runs") from None
+    if answers.namespace and not kubernetes_forms.is_namespace(answers.namespace):
+        raise click.UsageError(f"--namespace {answers.namespace!r} must be at most 63 of a-z, 0-9 and inner hyphens")
+    if answers.time_limit and (time_limit_s(answers.time_limit) or 0) <= (least_s := shortest_limit_s(RunConfig())):
+        raise click.UsageError(
+            f"--time_limit {answers.time_limit!r} is not a time of more than {least_s / 60:g} minutes: write "
+            "hours:minutes:seconds or days-hours, as 48:00:00 or 2-00"
+        )
 
 
 def _ask(answers: InitAnswers) -> InitAnswers:

@@ -96,7 +96,7 @@ def _doctor(config: Path | None, as_json: bool, **flags: str | None) -> int:
     "--timeout_s",
     type=FiniteFloat(min=0, min_open=True, max=1_000_000),
     metavar="S",
-    help="Time limit of each check, and of both halves of speed. [default: 1800 for a real run, else 300]",
+    help="Time limit of each check, and of each half of speed. [default: 1800 for a real run, else 300]",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print the report too, as one line.")
 def _check_device(

@@ -381,12 +381,14 @@ def _show_plan(loaded: Loaded, run_dir: Path | None, resume: Location | None, sa
     from elastic_train.observe.terminal import printable
     from elastic_train.orchestrator.store_runs import credentials_note
     from elastic_train.tools.planning.job_requests import requests_of
-    from elastic_train.tools.planning.plan import machine_notes, plan_lines, suits_this_cpu, torch_notes
+    from elastic_train.tools.planning.plan import device_notes, machine_notes, plan_lines, suits_this_cpu, torch_notes
 
     config, resumed_data, data_notes = _rehearse_start(loaded.config, run_dir, resume)
     notes = [*loaded.notes, *data_notes, *machine_notes(config), *torch_notes(config)]
+    on_cpu = suits_this_cpu(config)
+    notes += device_notes(config, on_cpu=on_cpu)
     notes += filter(None, [credentials_note(config)])
-    for line in plan_lines(config, requests_of(config), on_cpu=suits_this_cpu(config)):
+    for line in plan_lines(config, requests_of(config), on_cpu=on_cpu):
         click.echo(line)
     for line in note_lines(notes):
         click.echo(printable(line))
@@ -412,7 +414,7 @@ def _rehearse_start(config: RunConfig, run_dir: Path | None, resume: Location | 
     from elastic_train.orchestrator.run_folder import refuse_taken
     from elastic_train.orchestrator.store_runs import require_store
     from elastic_train.replica.weights.initial import find_initial_weights, initial_folder
-    from elastic_train.tools.planning.input_notes import Resumed, input_notes
+    from elastic_train.tools.planning.input_notes import Resumed, input_notes, missing_note
 
     if resume is None:
         refuse_step_without_run(config)
@@ -420,7 +422,7 @@ def _rehearse_start(config: RunConfig, run_dir: Path | None, resume: Location | 
         try:
             folder = initial_folder(config)
             if isinstance(folder, Path) and not folder.exists():
-                notes.append(f"a run would not start: there are no initial weights in {folder}")
+                notes.append(missing_note(config, str(folder), f"there are no initial weights in {folder}"))
             else:
                 config, remarks = find_initial_weights(config)
                 notes += remarks

@@ -52,7 +52,7 @@ def check(config: RunConfig) -> list[Problem]:
         *scheduler_problems(config),
         *(list(parallelism_problems(config)) or _layout(config)),
         *_training(config),
-        *_kernels(config),
+        *_kernel_problems(config),
         *quantization_problems(config),
         *source_problems(config),
         *validation_problems(config),
@@ -189,7 +189,7 @@ def _training(config: RunConfig) -> Iterator[Problem]:
         )
 
 
-def _kernels(config: RunConfig) -> Iterator[Problem]:
+def _kernel_problems(config: RunConfig) -> Iterator[Problem]:
     setting = partial(setting_text, config)
     degrees = config.parallelism
     if config.model.attn_backend == "varlen" and degrees.context_parallel_degree > 1:

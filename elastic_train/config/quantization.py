@@ -17,6 +17,12 @@ MX_LINEAR = "quantize.linear.mx"
 MX_EXPERTS = "quantize.grouped_mm.mx"
 CONVERTERS = {FLOAT8_LINEAR: 16, MX_LINEAR: 32, FLOAT8_EXPERTS: 16, MX_EXPERTS: 32}
 """Each with the number that must divide both sides of a matrix for its kernels."""
+HARDWARE = {
+    FLOAT8_LINEAR: "compute capability 8.9 (L40, H100) or newer, or an MI300 or newer",
+    FLOAT8_EXPERTS: "compute capability 9 or 10 (H100, B200), or an MI300 or newer",
+    MX_LINEAR: "a B200",
+    MX_EXPERTS: "a B200",
+}
 OF_LINEAR = (FLOAT8_LINEAR, MX_LINEAR)
 OF_EXPERTS = (FLOAT8_EXPERTS, MX_EXPERTS)
 
@@ -72,7 +78,7 @@ def quantization_problems(config: RunConfig) -> Iterator[Problem]:
         if first in converters and second in converters:
             yield Problem((_KEY,), f'{_KEY} has "{first}" and "{second}", which take the same layers: keep one')
     for converter in converters:
-        yield from (_linear if converter in OF_LINEAR else _experts)(config, converter)
+        yield from (_linear_problems if converter in OF_LINEAR else _expert_problems)(config, converter)
 
 
 def cpu_problem(config: RunConfig) -> str:
@@ -92,7 +98,7 @@ def missing_torchao(config: RunConfig) -> str:
     return f"{_KEY} needs torchao, which this environment lacks: {INSTALL_TORCHAO}"
 
 
-def _linear(config: RunConfig, converter: str) -> Iterator[Problem]:
+def _linear_problems(config: RunConfig, converter: str) -> Iterator[Problem]:
     float8, degrees = config.quantize.linear.float8, config.parallelism
     if converter == FLOAT8_LINEAR and float8.recipe_name == "rowwise_with_gw_hp":
         if AUTO_FILTER in float8.filter_fqns:
@@ -114,7 +120,7 @@ def _linear(config: RunConfig, converter: str) -> Iterator[Problem]:
         )
 
 
-def _experts(config: RunConfig, converter: str) -> Iterator[Problem]:
+def _expert_problems(config: RunConfig, converter: str) -> Iterator[Problem]:
     setting = partial(setting_text, config)
     shape, degrees, subject = shape_of(config.model), config.parallelism, f'"{converter}" in {_KEY}'
     if not shape.experts:

@@ -6,6 +6,7 @@ which has no TOML. A name is looked up here, and never guessed by its likeness t
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import Any, NamedTuple
@@ -134,5 +135,7 @@ FAULT_TOLERANCE_MODULE = "torchtitan.components.ft.config"
 def old_name_error(name: str) -> str:
     """Return the error message for a renamed or removed name used as a flag; empty for any other name."""
     if name in RENAMED:
-        return f"{name} is {RENAMED[name].key} now"
+        key, convert = RENAMED[name]
+        advice = "" if convert(True) is True else f": in place of true, write {json.dumps(convert(True))}"
+        return f"{name} is {key} now{advice}"
     return f"{name} is gone: {REMOVED[name].remedy}" if name in REMOVED else ""

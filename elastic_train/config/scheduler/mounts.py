@@ -94,11 +94,17 @@ def _mounts_of(config: RunConfig) -> _Mounts | None:
             points = [mount_of(entry).target for entry in (*cloud.file_mounts, *cloud.buckets, *cloud.volumes)]
             return _Mounts(points, "scheduler.skypilot.file_mounts, buckets and volumes")
         case "slurm" if scheduler.slurm.container_image:
-            points = [mount.split(":")[":" in mount] for mount in scheduler.slurm.container_mounts]
+            points = [_mount_point(mount) for mount in scheduler.slurm.container_mounts]
             with contextlib.suppress(FileNotFoundError):
                 points += [".", os.getcwd(), os.path.abspath(config.job.dump_folder)]
             return _Mounts(points, "scheduler.slurm.container_mounts")
     return None
+
+
+def _mount_point(mount: str) -> str:
+    """Return the path in the container of ``source[:target[:flags]]``."""
+    source, *rest = mount.split(":")
+    return rest[0] if rest else source
 
 
 def _plain(path: str) -> PurePosixPath:

@@ -58,9 +58,9 @@ def _fallbacks(config: RunConfig) -> Iterator[Problem]:
             yield Problem((key, f"{_SKYPILOT}.{name}"), message)
         if not all(other.strip() for other in others):
             yield Problem((key,), f"{setting_text(config, key)} has an empty entry: remove it")
-    key, wanted = f"{_SKYPILOT}.fallback_accelerators", _number(settings.accelerators)
+    key, wanted = f"{_SKYPILOT}.fallback_accelerators", accelerator_count(settings.accelerators)
     for other in filter(str.strip, settings.fallback_accelerators):
-        if (number := _number(other)) is None:
+        if (number := accelerator_count(other)) is None:
             yield Problem((key,), f'{key} has {other!r}, which is not understood: write name:number, as "H100:8"')
         elif wanted not in (None, number):
             message = f"{key} has {other!r}, but each machine needs {wanted:g}, as in {_SKYPILOT}.accelerators"
@@ -70,7 +70,8 @@ def _fallbacks(config: RunConfig) -> Iterator[Problem]:
         yield Problem((key, fixed), f"{setting_text(config, fixed)} fixes the accelerators: remove it, or {key}")
 
 
-def _number(accelerators: str) -> float | None:
+def accelerator_count(accelerators: str) -> float | None:
+    """Return the 8 of "H100:8"; None if the text has another form."""
     match = _ACCELERATORS.fullmatch(accelerators)
     return float(match["number"] or 1) if match else None
 

@@ -14,6 +14,10 @@ _SLURM = "scheduler.slurm"
 _FORBIDDEN = re.compile(r"[\"'\\\x00-\x1f\x7f]")
 _WITH_SPACES = ("constraint", "comment")
 _TIMES = ("time_limit", "controller_time_limit")
+_DRAINS = {
+    "time_limit": ("recovery.preemption_grace_s", "a replica starts to drain that long before the limit"),
+    "controller_time_limit": ("orchestrator.drain_timeout_s", "the run starts to shut down that long before"),
+}
 _MEMORIES = ("mem", "controller_mem")
 _MEMORY = re.compile(r"\d+[KMGT]?", re.IGNORECASE | re.ASCII)
 _TIME_FIELD = re.compile(r"[0-9]{1,9}")
@@ -90,20 +94,31 @@ def slurm_notes(config: RunConfig) -> Iterator[str]:
             f"{setting_text(config, f'{_SLURM}.exclusive')} gives all ranks of a node one core on most clusters: set "
             f"{_SLURM}.cpus_per_task"
         )
+    yield from time_limit_notes(config)
+    ranks = config.orchestrator.procs_per_replica // config.orchestrator.hosts_per_replica
+    if 0 < settings.cpus_per_task < ranks:
+        yield f"{setting_text(config, f'{_SLURM}.cpus_per_task')} is for all {ranks} ranks of a node together: raise it"
+
+
+def time_limit_notes(config: RunConfig) -> Iterator[str]:
+    """Yield a note for each time limit that leaves too little for the last checkpoint."""
+    settings = config.scheduler.slurm
     for name in _TIMES:
         if (allowed_s := save_margin_s(config, getattr(settings, name))) < save_s(config):
             yield (
                 f"{setting_text(config, f'{_SLURM}.{name}')} leaves {allowed_s} s for the last checkpoint, which takes "
                 f"{save_s(config)} s at {setting_text(config, 'recovery.save_mb_per_s')}: raise the time limit"
             )
-    ranks = config.orchestrator.procs_per_replica // config.orchestrator.hosts_per_replica
-    if 0 < settings.cpus_per_task < ranks:
-        yield f"{setting_text(config, f'{_SLURM}.cpus_per_task')} is for all {ranks} ranks of a node together: raise it"
 
 
 def save_margin_s(config: RunConfig, time_limit: str) -> int:
     """Return how much earlier a job with this limit drains, for the last checkpoint. Some time must stay to train."""
     return int(min(save_s(config), (time_limit_s(time_limit) or math.inf) / 3))
+
+
+def shortest_limit_s(config: RunConfig) -> float:
+    """Return what a time limit must exceed to suit both the replicas and the controller."""
+    return 2 * max(float(value_of(config, key)) for key, _ in _DRAINS.values())
 
 
 def time_limit_s(text: str) -> float | None:
@@ -164,12 +179,8 @@ def _container(config: RunConfig) -> Iterator[Problem]:
 
 
 def _times(config: RunConfig) -> Iterator[Problem]:
-    least = {
-        "time_limit": ("recovery.preemption_grace_s", "a replica starts to drain that long before the limit"),
-        "controller_time_limit": ("orchestrator.drain_timeout_s", "the run starts to shut down that long before"),
-    }
     for name in _TIMES:
-        key, (other, reason) = f"{_SLURM}.{name}", least[name]
+        key, (other, reason) = f"{_SLURM}.{name}", _DRAINS[name]
         if not (value := value_of(config, key)) or _FORBIDDEN.search(value):
             continue
         seconds = time_limit_s(value)

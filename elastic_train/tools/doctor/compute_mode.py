@@ -44,31 +44,32 @@ def judge_modes(modes: Sequence[str], config: RunConfig | None) -> Iterator[Find
     # The hosts of a cluster may differ from this one, and a local run takes the first GPUs.
     is_local = config is not None and config.scheduler.is_on_this_machine
     used = modes[: config.orchestrator.replicas * config.orchestrator.procs_per_replica] if config and is_local else ()
-
-    def counted(mode: str) -> str:
-        return f"{mode} on {modes.count(mode)} of {len(modes)} GPUs"
-
     if PROHIBITED in modes:
-        yield (error if PROHIBITED in used else warning)(f"{counted(PROHIBITED)}: no process may use them", _RESET)
-    if EXCLUSIVE not in modes:
-        if set(modes) == {DEFAULT}:
-            yield ok("several processes may use a GPU")
-        return
-    text = f"{counted(EXCLUSIVE)} admits one process each"
+        text = f"{_how_many(modes, PROHIBITED)}: no process may use them"
+        yield (error if PROHIBITED in used else warning)(text, _RESET)
+    if EXCLUSIVE in modes:
+        text = f"{_how_many(modes, EXCLUSIVE)} admits one process each"
+        yield _judge_exclusive(text, config, is_used=EXCLUSIVE in used)
+    if set(modes) == {DEFAULT}:
+        yield ok("several processes may use a GPU")
+
+
+def _how_many(modes: Sequence[str], mode: str) -> str:
+    return f"{mode} on {modes.count(mode)} of {len(modes)} GPUs"
+
+
+def _judge_exclusive(text: str, config: RunConfig | None, *, is_used: bool) -> Finding:
     if config is None:
-        yield warning(f'{text}, which is too few for some runs with diloco.backend = "nccl"', "name your config")
-    elif config.diloco.backend != "nccl":
-        yield ok(f"{text}, which is enough for this config")
-    elif config.diloco.overlaps:
+        return warning(f'{text}, which is too few for some runs with diloco.backend = "nccl"', "name your config")
+    if config.diloco.backend == "nccl" and config.diloco.overlaps:
         keys = "diloco.overlap_backward = false and diloco.overlap_steps = 0"
-        yield (error if EXCLUSIVE in used and config.orchestrator.replicas > 1 else warning)(
+        return (error if is_used and config.orchestrator.replicas > 1 else warning)(
             f"{text}, but an overlapped exchange runs NCCL in a second one",
             f'{_RESET}, set {keys}, or use diloco.backend = "gloo"',
         )
-    elif ranks_on_host(config) > 1:
-        yield warning(
+    if config.diloco.backend == "nccl" and ranks_on_host(config) > 1:
+        return warning(
             f"{text}, but torch's NCCL groups between replicas make each rank use its replica's first GPU too",
             f'{_RESET}, or use diloco.backend = "gloo" if `elastic-train check-device` fails',
         )
-    else:
-        yield ok(f"{text}, which is enough for this config")
+    return ok(f"{text}, which is enough for this config")

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.derived import global_step_tokens
 from elastic_train.config.mixture import source_names, training_sources
+from elastic_train.config.scheduler.mounts import is_mounted
 from elastic_train.data.host_cache.corpus import tokenizer_folder
 from elastic_train.data.input_checks import (
     check_tokenizer,
@@ -49,7 +50,7 @@ def input_notes(config: RunConfig, resumed: Resumed | None = None) -> list[str]:
             source = kept.get(section) or source_of(config, section)
         except EnvironmentProblem as problem:
             path = source_config.dataset_path if is_url(source_config.dataset_path) else source_config.dataset
-            notes.append(_unless_present(path, problem))
+            notes.append(_unless_present(config, path, problem))
             continue
         check_source(source)
         if source.is_local:
@@ -64,7 +65,7 @@ def input_notes(config: RunConfig, resumed: Resumed | None = None) -> list[str]:
     try:
         notes += check_tokenizer(config.model.hf_assets_path, config.model, texts)
     except EnvironmentProblem as problem:
-        notes.append(_unless_present(config.model.hf_assets_path, problem))
+        notes.append(_unless_present(config, config.model.hf_assets_path, problem))
         return notes
     notes += [note for source in sources.values() for note in check_tokens(config, source)]
     return notes + (epochs_notes(config, training, resumed) if len(training) == len(training_sources(config)) else [])
@@ -95,7 +96,14 @@ def epochs_notes(config: RunConfig, training: Sequence[Source], resumed: Resumed
     ]
 
 
-def _unless_present(path: str, problem: EnvironmentProblem) -> str:
+def _unless_present(config: RunConfig, path: str, problem: EnvironmentProblem) -> str:
     if Path(path).expanduser().exists() or (is_url(path) and not isinstance(problem, NothingAtUrl)):
         raise problem
+    return missing_note(config, path, str(problem))
+
+
+def missing_note(config: RunConfig, path: str, problem: str) -> str:
+    """Return the note on a path that this machine lacks. A controller in a pod sees other folders."""
+    if config.scheduler.kind == "kubernetes" and is_mounted(config, path):
+        return f"{path} is on a volume of the pods, so it could not be checked here"
     return f"a run would not start: {problem}"

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
 from elastic_train.config import RunConfig
 from elastic_train.config.accelerator_limits import asks_for_accelerators
 from elastic_train.config.errors import WARNING
-from elastic_train.config.keys import value_text
+from elastic_train.config.keys import setting_text, value_text
 from elastic_train.config.scheduler import kubernetes_forms as forms
 from elastic_train.config.scheduler.kubernetes_template import worker_of
 from elastic_train.config.scheduler.mounts import mount_warnings
-from elastic_train.tools.planning.memory import needed_on_host, ranks_on_host
+from elastic_train.config.scheduler.skypilot_checks import accelerator_count
+from elastic_train.observe.messages import size as size_text
+from elastic_train.tools.planning.memory import memory_of, needed_on_host, ranks_on_host
 from elastic_train.tools.planning.traffic import CORES
 
 _GIB = 1 << 30
@@ -23,6 +26,10 @@ _OTHER_PROCESSES = 4 * _GIB
 """Assumed for those of a host that are no ranks: its worker, its actors and the conversion of data."""
 _CORES_WITHOUT_GPU = 2
 """Of a rank. Such a run is a trial, and must fit the nodes of a small cluster."""
+_USUAL_GPU_GB = 80
+_LARGER_GPUS_GB = {"H200": 141, "B200": 180, "B300": 288, "MI300X": 192, "MI325X": 256, "MI350X": 288, "MI355X": 288}
+_USABLE_SHARE = 0.9
+"""Of a GPU's memory: the estimate leaves out fragmentation."""
 
 
 class HostNeeds(NamedTuple):
@@ -38,11 +45,11 @@ class HostNeeds(NamedTuple):
 
 
 class _Limit(NamedTuple):
-    """Of a host's memory."""
+    """Of a host's memory or GPUs."""
 
     key: str = ""
     size: float = 0
-    """Bytes; 0: there is none."""
+    """Bytes or GPUs; 0: there is none."""
 
 
 def host_needs(config: RunConfig) -> HostNeeds:
@@ -58,11 +65,30 @@ def job_notes(config: RunConfig) -> Iterator[str]:
     yield from mount_warnings(config)
     if config.scheduler.kind == "kubernetes":
         yield from _missing_requests(config)
+    key, gpus = _gpu_limit(config)
+    if 0 < gpus < (ranks := ranks_on_host(config)):
+        yield (
+            f"{WARNING}{key} gives a host {gpus:g} GPUs, too few for its {ranks} ranks, which take one each: raise "
+            f"{setting_text(config, 'orchestrator.hosts_per_replica')}, or ask for more GPUs"
+        )
     key, asked = _memory_limit(config)
     if asked and asked < (estimate := _estimate(config)):
         yield (
             f"{WARNING}{key} gives a host {asked / _GIB:,.1f} GiB of memory, and the dry run estimates up to "
             f"{estimate / _GIB:,.1f} GiB, so its replica may be killed: ask for {host_needs(config).memory_gib} GiB"
+        )
+
+
+def gpu_memory_notes(config: RunConfig) -> Iterator[str]:
+    """Yield a warning if a rank needs more than the GPU that the config names, or else than a usual one."""
+    scheduler, slurm = config.scheduler, config.scheduler.slurm
+    texts = (config.job.description, slurm.partition, slurm.gres, slurm.constraint, scheduler.skypilot.accelerators)
+    named = re.findall("|".join(_LARGER_GPUS_GB), " ".join((*texts, *scheduler.kubernetes.node_selector)).upper())
+    has_gb = min((_LARGER_GPUS_GB[name] for name in named), default=_USUAL_GPU_GB)
+    if (needed := memory_of(config).on_device) > _USABLE_SHARE * has_gb * 1e9:
+        yield (
+            f"{WARNING}each GPU needs about {size_text(needed)}, which is too much for one of {has_gb} GB: unless "
+            f"yours have {size_text(math.ceil(needed / _USABLE_SHARE))}, give a replica more GPUs (docs/tuning.md)"
         )
 
 
@@ -84,11 +110,32 @@ def _missing_requests(config: RunConfig) -> Iterator[str]:
         )
 
 
+def _pod_limit(config: RunConfig, pattern: str) -> _Limit:
+    """Return the workers' limit of the resource whose name fits. That of the config replaces the template's."""
+    settings = config.scheduler.kubernetes
+    of_template = worker_of(settings).get("resources")
+    for key, limits in (
+        ("scheduler.kubernetes.resources", dict(map(forms.resource, settings.resources))),
+        ("the pod template", of_template.get("limits") if isinstance(of_template, dict) else None),
+    ):
+        for name, quantity in limits.items() if isinstance(limits, dict) else ():
+            if re.fullmatch(pattern, name) and forms.is_quantity(str(quantity)):
+                return _Limit(key, forms.amount(str(quantity)))
+    return _Limit()
+
+
+def _gpu_limit(config: RunConfig) -> _Limit:
+    """SLURM's is checked with the config."""
+    scheduler = config.scheduler
+    if scheduler.kind == "skypilot":
+        return _Limit("scheduler.skypilot.accelerators", accelerator_count(scheduler.skypilot.accelerators) or 0)
+    return _pod_limit(config, ".+/gpu") if scheduler.kind == "kubernetes" else _Limit()
+
+
 def _memory_limit(config: RunConfig) -> _Limit:
     scheduler = config.scheduler
     if scheduler.kind == "kubernetes":
-        quantity = dict(map(forms.resource, scheduler.kubernetes.resources)).get("memory", "0")
-        return _Limit("scheduler.kubernetes.resources", forms.amount(quantity))
+        return _pod_limit(config, "memory")
     if scheduler.kind == "slurm" and (size := scheduler.slurm.mem.upper()):
         # SLURM's units are binary, and a bare number counts MiB.
         return _Limit("scheduler.slurm.mem", forms.amount(f"{size}Mi" if size.isdigit() else f"{size}i"))

@@ -111,4 +111,6 @@ def _example(config: RunConfig) -> _ExampleJob:
         placeholders.append(f"{_ANY_PORT} for a free port of the controller")
     if address == _UNKNOWN:
         placeholders.append(f"{_UNKNOWN} for its address")
+    if config.scheduler.kind == "kubernetes" and not config.scheduler.python:
+        placeholders.append("and with `manifests` this machine's Python for the image's python3")
     return _ExampleJob(queue, request, placeholders)

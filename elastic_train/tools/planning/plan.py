@@ -11,13 +11,16 @@ from elastic_train.config import RunConfig
 from elastic_train.config.accelerator_limits import asks_for_accelerators
 from elastic_train.config.derived import tokens_of_step, whole_checkpoint_bytes
 from elastic_train.config.model.parameter_count import active, total
-from elastic_train.config.model.schema import model_title, shape_of
+from elastic_train.config.model.schema import is_wrapped, model_title, shape_of
+from elastic_train.config.parallelism import compiles_model, machine_problem
+from elastic_train.config.quantization import FLOAT8_LINEAR, HARDWARE, converters_of, is_emulated, missing_torchao
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.machine_limits import usable_memory
 from elastic_train.observe import messages
 from elastic_train.orchestrator import visible_devices
 from elastic_train.storage.store_path import is_url
 from elastic_train.tools.planning.averaging import choice_lines, diloco_cost, gradient_cost, passes_of
+from elastic_train.tools.planning.job_notes import gpu_memory_notes
 from elastic_train.tools.planning.memory import (
     Item,
     Share,
@@ -65,6 +68,7 @@ def plan_lines(config: RunConfig, requests: Sequence[Request], *, on_cpu: bool =
     has_choice = config.diloco.traits.is_modelled and config.orchestrator.replicas > 1 and not on_cpu
     return [
         _model(config),
+        *_converters(config),
         "",
         *_layout(config, share),
         "",
@@ -84,6 +88,13 @@ def _model(config: RunConfig) -> str:
     used = f", {active(shape):,} for each token" if active(shape) < total(shape) else ""
     used += f", of which {total(shape) - shape.frozen:,} are trained" if shape.frozen else ""
     return f"{model_title(config.model)}, {total(shape):,} parameters{used}; nothing was started"
+
+
+def _converters(config: RunConfig) -> Iterator[str]:
+    for name in () if is_wrapped(config.model) else converters_of(config):
+        emulates = name == FLOAT8_LINEAR and is_emulated(config)
+        needs = "is only emulated" if emulates else f"needs {HARDWARE[name]}"
+        yield f'  "{name}" in model.converters {needs}'
 
 
 def _layout(config: RunConfig, share: Share) -> Iterator[str]:
@@ -237,6 +248,17 @@ def torch_notes(config: RunConfig) -> Iterator[str]:
             "the memory is estimated for CUDA, as this environment's torch is not built for ROCm; "
             "RCCL's processes take several GB more for each rank, also on its host"
         )
+
+
+def device_notes(config: RunConfig, *, on_cpu: bool) -> Iterator[str]:
+    """Yield what the ranks' devices would refuse, or do slowly."""
+    if not on_cpu:
+        yield from gpu_memory_notes(config)
+    # A missing torchao has a note of its own.
+    elif (problem := machine_problem(config, accelerated=False)) and problem != missing_torchao(config):
+        yield f"a run would not start: {problem}"
+    if converters_of(config) and not (is_wrapped(config.model) or is_emulated(config) or compiles_model(config)):
+        yield "model.converters slows down a model that is not compiled: set compile.enable = true"
 
 
 def suits_this_cpu(config: RunConfig) -> bool:

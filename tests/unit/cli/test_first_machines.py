@@ -11,6 +11,7 @@ from elastic_train.config import RunConfig, load_config
 from elastic_train.config.keys import keys, value_of
 from elastic_train.config.scheduler.kubernetes_forms import amount
 from elastic_train.data.run_data import pin_data, readers_of
+from elastic_train.observe.messages import size
 from elastic_train.tools.planning.job_notes import job_notes
 from elastic_train.tools.planning.job_requests import requests_of
 from elastic_train.tools.planning.memory import needed_on_host
@@ -122,6 +123,70 @@ def test_numbers_that_contradict_each_other_are_named(call, flags):
     assert f"{flags} do not fit together" in err
 
 
+@pytest.mark.parametrize(
+    ("flags", "expected"),
+    [
+        ("slurm --nodes 4 --replicas 4 --gpus 32", "--gpus_per_node 32"),
+        ("slurm --gpus 8 --nodes 2 --replicas 8", "--gpus_per_node 32"),
+        ("slurm --time_limit 48h", "--time_limit '48h'"),
+        ("slurm --time_limit 0:30", "--time_limit '0:30'"),
+        ("kubernetes --image i --volume /runs", "CLAIM:/PATH"),
+        ("kubernetes --image i --volume runs", "CLAIM:/PATH"),
+        ("kubernetes --image i --namespace My_Runs", "--namespace 'My_Runs'"),
+    ],
+)
+def test_a_refusal_names_flags_and_no_keys(call, flags, expected):
+    code, _, err = call("init", "--scheduler", *flags.split())
+
+    assert (code, expected in err, "scheduler." in err) == (2, True, False)
+
+
+@pytest.mark.parametrize(
+    ("flags", "words", "times"),
+    [
+        ("slurm --size 8B --nodes 32 --gpus 12", "assumed to have 6 GPUs", 1),
+        ("slurm --size 8B --nodes 32 --gpus 4", "assumed to have 4 GPUs", 1),
+        ("slurm --size 8B --nodes 32 --gpus_per_node 4", "assumed to have", 0),
+        ("slurm --size 8B --nodes 32", "assumed to have", 0),
+        ("slurm --nodes 32", "tiny trains on CPUs", 1),
+        ("slurm --nodes 32 --gpus 0", "trains on CPUs", 0),
+        ("slurm --size 8B --time_limit 12:00", "is 12 minutes", 1),
+        ("slurm --size 8B --time_limit 12:00", "for the last checkpoint", 2),
+        ("slurm --size 8B --time_limit 12:00:00", "time_limit", 0),
+        ("ssh --hosts a,b --size 8B", "needs torch 2.14", 1),
+        (f"{PODS} --size 8B", "needs torch 2.14", 1),
+        (f"{PODS} --size 8B --gpu_type amd.com/gpu", "needs torch 2.14", 0),
+        (f"{PODS} --size 8B", "RDMA", 1),
+    ],
+)
+def test_init_says_what_the_user_may_not_have_meant(init, flags, words, times):
+    assert init(flags)[1].count(words) == times
+
+
+@pytest.mark.parametrize("build", ["2.13.0+cu130", "2.13.0+cpu", "2.14.1+cu130"])
+def test_the_torch_that_nccl_needs_is_named_once(init, monkeypatch, build):
+    monkeypatch.setattr("elastic_train.config.accelerator_limits.version", lambda _: build)
+
+    assert init("slurm --size 8B")[1].count("needs torch 2.14") == 1
+
+
+def test_a_nodes_memory_is_that_of_all_replicas_on_it(init):
+    config, out = init("slurm --size 8B --nodes 32 --gpus 4 --gpus_per_node 8")
+
+    assert f"{size(2 * needed_on_host(config, accelerated=True))} of a node's memory for the 2 replicas" in out
+
+
+def test_a_dry_run_on_a_laptop_says_what_differs_in_the_pods(init, call):
+    init(f"{PODS} --size 8B --tokenizer /runs/tokenizer")
+
+    out = call("run", "my_run.toml", "--dry_run", "--checkpoint.initial_load_path", "/runs/weights")[1]
+    unmounted = call("run", "my_run.toml", "--dry_run", "--training.dataset", "/other/data")[1]
+
+    assert (out.count("could not be checked here"), "would not start" in out) == (3, False)
+    assert "the image's python3" in out
+    assert "would not start" in unmounted
+
+
 @pytest.mark.parametrize(("hosts", "of_replica"), [("a,b", 1), ("n[1-4]", 2)])
 def test_a_replica_spans_hosts_by_ssh_only_if_there_are_enough(init, hosts, of_replica):
     config, out = init(f"ssh --hosts {hosts} --gpus 16")
@@ -165,6 +230,7 @@ def test_the_last_line_is_the_manuals_command(init, flags, ending):
         ("kubernetes --image i --volume runs:/runs", "--namespace"),
         ("kubernetes --image i --namespace train --volume data:/data", 'training.dataset = "/runs/data" is on none'),
         ("ssh --hosts a,b --gpus 16 --gpus_per_node 8", "the GPUs of 4 hosts"),
+        ("slurm --size 8B --nodes 32 --gpus 256", "with one replica"),
         ("slurm --size 70B", "too much for one of 80 GB"),
     ],
 )

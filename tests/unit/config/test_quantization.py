@@ -104,3 +104,26 @@ def test_replicas_must_agree_only_on_the_settings_of_a_converter_in_force():
     plain, idle, *others = (digest(load(flags).config) for flags in ({}, rowwise, FLOAT8, FLOAT8 | rowwise))
     assert plain == idle
     assert len({plain, *others}) == 3
+
+
+@pytest.mark.usefixtures("in_tmp_path", "clean_monarch_environment")
+@pytest.mark.parametrize(
+    ("flags", "expected"),
+    [
+        (FLOAT8, {"needs compute capability 8.9", "set compile.enable", "would not start"}),
+        (FLOAT8 | {"compile.enable": "true"}, {"needs compute capability 8.9", "would not start"}),
+        (EMULATED, {"is only emulated"}),
+        ({}, set()),
+    ],
+)
+def test_a_dry_run_says_what_the_converters_need(call, flags, expected):
+    code, out, _ = call("run", "llama3_tiny", "--dry_run", *(f"--{key}={value}" for key, value in flags.items()))
+
+    texts = ("needs compute capability 8.9", "is only emulated", "set compile.enable", "would not start")
+    assert (code, {text for text in texts if text in out}) == (0, expected)
+
+
+def test_the_former_flag_is_told_the_value_to_write(call):
+    err = call("run", "llama3_tiny", "--dry_run", "--float8.enable_float8_linear", "true")[2]
+
+    assert f'model.converters now: in place of true, write ["{FLOAT8_LINEAR}"]' in err

@@ -21,7 +21,14 @@ from elastic_train.replica.health.error_text import last_words
 from elastic_train.run_state.run_log import RunLog
 from elastic_train.run_state.state import RunState
 from elastic_train.tools.doctor.device_check.process_tree import ProcessTree
-from elastic_train.tools.doctor.device_check.trial import CheckFailed, CheckSkipped, DeviceTrial, Figures, exit_text
+from elastic_train.tools.doctor.device_check.trial import (
+    CheckFailed,
+    CheckSkipped,
+    CheckTimedOut,
+    DeviceTrial,
+    Figures,
+    exit_text,
+)
 from elastic_train.tools.doctor.device_check.trial_configs import (
     SURVIVAL_REPLICAS,
     model_config,
@@ -37,7 +44,7 @@ _INTERVALS = 2
 """The second has the optimizer's moments and the buffers of a sync in memory."""
 
 
-class _WatchedRun:
+class WatchedRun:
     """A run of this machine, followed through its log."""
 
     def __init__(self, trial: DeviceTrial, tree: ProcessTree) -> None:
@@ -55,7 +62,8 @@ class _WatchedRun:
     def wait_for(self, description: str, has_happened: Callable[[], object]) -> None:
         """
         Raises:
-            CheckFailed: a replica failed, the run ended, or the check's time was up first.
+            CheckFailed: a replica failed, or the run ended.
+            CheckTimedOut: the check's time was up first.
         """
 
         def is_over() -> object:
@@ -72,7 +80,7 @@ class _WatchedRun:
 
         if not self._trial.wait_until(is_over):
             self._trial.logs += sorted(self.folder.glob("logs/replica_*/rank_0.log"))
-            raise CheckFailed(f"{description} did not come within {self._trial.timeout_s:g} s")
+            raise CheckTimedOut(f"{description} did not come within {self._trial.timeout_s:g} s")
 
     def wait_for_step(self, step: int, replicas: int) -> None:
         self.wait_for(
@@ -109,13 +117,13 @@ class _WatchedRun:
 @contextmanager
 def start_run(
     trial: DeviceTrial, config: RunConfig, variables: Mapping[str, str] | None = None
-) -> Iterator[_WatchedRun]:
+) -> Iterator[WatchedRun]:
     file = trial.folder / "config.toml"
     file.write_text(to_toml(config), encoding="utf-8")
     words = ("elastic_train", "run", file, "--run_dir", trial.folder / "run")
     with trial.start_module("console", *words, variables=variables) as tree:
         trial.logs.append(tree.console)
-        yield _WatchedRun(trial, tree)
+        yield WatchedRun(trial, tree)
 
 
 def fitted_config(trial: DeviceTrial, given: RunConfig, accelerators: int) -> RunConfig:
@@ -265,7 +273,7 @@ def _kill_points(diloco: DilocoConfig) -> Sequence[str]:
     return ("reduce", "vote" if diloco.traits.outer_state is None else "quorum", "step")
 
 
-def _kill(run: _WatchedRun, point: str) -> None:
+def _kill(run: WatchedRun, point: str) -> None:
     """Kill the victim at a point, and wait until it is back."""
     before, run.kills = run.kills, run.kills + 1
     request = {"op": "inject", "replica": _VICTIM, "rank": 0, "kind": "kill", "point": point}

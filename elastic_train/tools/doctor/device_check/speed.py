@@ -16,7 +16,7 @@ from elastic_train.run_state.records import SPEED
 from elastic_train.storage.optional_file import read_or_empty
 from elastic_train.tools.doctor.device_check import runs
 from elastic_train.tools.doctor.device_check.ranks import LOOPBACK, CheckedRank, on_each_device
-from elastic_train.tools.doctor.device_check.trial import CheckFailed, DeviceTrial, Figures
+from elastic_train.tools.doctor.device_check.trial import CheckFailed, CheckTimedOut, DeviceTrial, Figures
 from elastic_train.tools.doctor.device_check.trial_configs import passes_of, speed_config
 
 _WARM_UP_STEPS = 10
@@ -25,15 +25,23 @@ _TIMED_STEPS = 20
 
 
 def check_speed(trial: DeviceTrial, given: RunConfig, accelerators: int) -> None:
-    """Measure both speeds and their ratio. If only torchtitan fails, that is a warning: no run depends on it."""
+    """Measure both speeds and their ratio. Too little time, or a failure of torchtitan alone, is a warning."""
     config = speed_config(runs.fitted_config(trial, given, accelerators), given)
     diloco, replicas, log_freq = config.diloco, config.orchestrator.replicas, config.metrics.log_freq
     # The first sync connects and allocates. Whole intervals have as many syncs as the run has on average.
     first_sync = (diloco.gradient_steps or 0) + diloco.sync_every + diloco.overlap_steps
     timed = _timed_steps(max(_WARM_UP_STEPS, first_sync + 1), diloco.sync_every, log_freq)
-    trial.figures |= {"timed_steps": len(timed), "notes": list(_notes(config, given, accelerators))}
     with runs.start_run(trial, config) as run:
-        run.wait_for_step(timed[-1], replicas)
+        try:
+            run.wait_for_step(timed[-1], replicas)
+        except CheckTimedOut as late:
+            # Once steps have arrived, the run itself finds a replica that hangs, and that fails the check.
+            if not run.steps:
+                raise
+            reached = max(step["step"] for step in run.steps)
+            trial.figures["warnings"].append(f"{late}, only step {reached}, so there is no speed: raise --timeout_s")
+            return
+    trial.figures |= {"timed_steps": len(timed), "notes": list(_notes(config, given, accelerators))}
     ours = trial.figures["elastic_train"] = mean_speed(run.steps, timed)
 
     plain = replace(trial, folder=trial.folder / "torchtitan", figures={})

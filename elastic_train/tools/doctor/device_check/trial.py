@@ -26,6 +26,10 @@ class CheckFailed(Exception):
     """A check got a wrong result, or none."""
 
 
+class CheckTimedOut(CheckFailed):
+    """A check's time was up, and nothing had failed by then."""
+
+
 class CheckSkipped(Exception):
     """This machine or this torch lacks what a check tries, and the config does not need it."""
 

@@ -37,6 +37,8 @@ _MOST_TIMED_PASSES = 8
 _MOST_PASSES_BETWEEN_SYNCS = 200
 """These keep the timing of a large model within minutes."""
 _SMALL_VOCABULARY = 16_384
+_SHARED_BUCKET_MB = 32
+"""At most, where replicas share a device: the logits grow with the vocabulary that fills a bucket."""
 
 SMALL = RunConfig(
     model=ModelConfig(flavor="tiny"),
@@ -108,6 +110,8 @@ def survival_config(given: RunConfig, backend: Literal["gloo", "nccl"], accelera
     # Each embedding fills more than a bucket, so that the others wait inside an operation when one is killed. That
     # must leave the model much smaller than the config's, as three replicas may share an accelerator.
     bucket_mb = max(1, min(diloco.bucket_mb, 4 * share_of(given).numel // 8 >> 20))
+    if accelerators < SURVIVAL_REPLICAS:
+        bucket_mb = min(bucket_mb, _SHARED_BUCKET_MB)
     vocabulary = max(_SMALL_VOCABULARY, procs * ((bucket_mb + 1) << 20) // (4 * shape_of(SMALL.model).dim))
     return replace(
         SMALL,

@@ -9,7 +9,7 @@ from kubernetes.utils import parse_quantity
 from elastic_train.config import RunConfig, load_config
 from elastic_train.config.scheduler.kubernetes_forms import amount
 from elastic_train.tools.doctor.batch_system import judge_scheduler
-from elastic_train.tools.planning.job_notes import host_needs, job_notes
+from elastic_train.tools.planning.job_notes import gpu_memory_notes, host_needs, job_notes
 from elastic_train.tools.planning.memory import needed_on_host
 from tests.support.paths import CONFIGS
 
@@ -104,6 +104,46 @@ def test_less_memory_than_the_plan_needs_is_a_warning(file, key, form):
     assert warning.startswith(f"warning: {key} ")
     assert warning.endswith(f"ask for {host_needs(config).memory_gib} GiB")
     assert not list(job_notes(config_of(file, {key: form.format(mib + 1)})))
+
+
+@pytest.mark.parametrize(("limit", "warns"), [("1Gi", True), (1 << 30, True), ("2Ti", False), ("much", False)])
+def test_a_templates_limit_of_memory_counts_unless_the_config_replaces_it(limit, warns):
+    flags = template(resources={"limits": {"memory": limit}})
+
+    notes = job_notes(config_of(PODS, flags | {RESOURCES: '["cpu=8"]'}))
+
+    assert [note.startswith("warning: the pod template gives a host 1.0 GiB") for note in notes] == [True] * warns
+    assert not list(job_notes(config_of(PODS, flags)))
+
+
+@pytest.mark.parametrize(
+    ("file", "flags"),
+    [
+        (PODS, {}),
+        (PODS, {RESOURCES: '["cpu=8", "memory=2Ti"]', **template(resources={"limits": {"nvidia.com/gpu": 8}})}),
+        (TINY, {"scheduler.kind": "skypilot", "scheduler.skypilot.accelerators": "H100:8"}),
+    ],
+)
+def test_more_ranks_than_gpus_on_a_host_is_a_warning(file, flags):
+    flags = flags | {"orchestrator.procs_per_replica": "16"}
+
+    (warning,) = job_notes(config_of(file, flags))
+
+    assert "8 GPUs, too few for its 16 ranks, which take one each: raise orchestrator.hosts_per_replica" in warning
+    assert not list(job_notes(config_of(file, flags | {"orchestrator.hosts_per_replica": "2"})))
+
+
+@pytest.mark.parametrize("path", sorted(CONFIGS.glob("llama3_*.toml")), ids=lambda path: path.stem)
+def test_each_example_fits_its_gpus(path):
+    assert not list(gpu_memory_notes(config_of(path, {})))
+
+
+@pytest.mark.usefixtures("clean_monarch_environment")
+@pytest.mark.parametrize(("file", "gb"), [(SLURM, 80), (PODS, 288)])
+def test_a_dry_run_warns_of_too_little_gpu_memory(call, file, gb):
+    out = call("run", file, "--dry_run", "--model.flavor", "405B")[1]
+
+    assert f"too much for one of {gb} GB" in out.splitlines()[-1]
 
 
 @pytest.mark.parametrize("quantity", ["0", "8", "500m", "1.5k", "2Ki", "3M", "64Gi", "900G", "1.5Ti", "1P", "1Ei"])

@@ -71,8 +71,8 @@ def test_sync_figures_of_averaged_gradients_are_those_of_one_step() -> None:
         for replica in (0, 1)
     ]
     run: Any = SimpleNamespace(commits=commits)
-    assert runs._WatchedRun.sync_figures(run, sums_steps=True)["sync_s"] == 0.25
-    assert runs._WatchedRun.sync_figures(run)["sync_s"] == 0.5
+    assert runs.WatchedRun.sync_figures(run, sums_steps=True)["sync_s"] == 0.25
+    assert runs.WatchedRun.sync_figures(run)["sync_s"] == 0.5
 
 
 def test_trial_config_has_none_of_the_users_paths_or_services() -> None:
@@ -150,6 +150,30 @@ def test_survival_averages_as_the_config_in_several_of_its_buckets(name: str, fl
     assert tried.diloco.overlaps
     assert tried.peer_ckpt.transport == "process_group"
     assert 2 * 256 << 20 < 4 * share_of(tried).numel < share_of(config).numel
+
+
+def test_replicas_that_share_a_gpu_survive_with_a_small_model(tmp_path: Path) -> None:
+    config = loaded("llama3_8b_slurm_h100", diloco__bucket_mb="128")
+
+    shared, apart = (reloaded(survival_config(config, "nccl", gpus), tmp_path) for gpus in (2, 3))
+
+    assert (shared.diloco.bucket_mb, apart.diloco.bucket_mb) == (32, 128)
+    assert shape_of(shared.model).vocabulary < shape_of(apart.model).vocabulary / 3
+
+
+@pytest.mark.parametrize(("steps", "code"), [([{"step": 10, "replica": 0}], None), ([], None), ([{"step": 10}], 1)])
+def test_speed_that_only_runs_out_of_time_is_a_warning(steps, code, monkeypatch, tmp_path: Path) -> None:
+    trial = DeviceTrial(folder=tmp_path, environment={}, timeout_s=0, clock=SystemClock())
+    (console := tmp_path / "console.log").touch()
+    run = runs.WatchedRun(trial, Mock(console=console, process=Mock(poll=lambda: code)))
+    run.steps += steps
+    monkeypatch.setattr(runs, "start_run", lambda *_: nullcontext(run))
+
+    result = sequence._run_check(partial(speed.check_speed, given=SMALL, accelerators=0), trial)
+
+    assert result["ok"] == (bool(steps) and code is None)
+    assert ["only step 10" in warning for warning in result["warnings"]] == [True] * result["ok"]
+    assert "itself failed" not in result.get("error", "")
 
 
 H100 = Accelerator(name="H100", memory=85_000_000_000)
@@ -250,7 +274,7 @@ def test_peak_memory_of_a_single_replica_is_judged_with_an_assumed_exchange(monk
                 }
 
     run = SimpleNamespace(steps=steps, commits=[{}], wait_for=wait_for, sync_figures=lambda **_: {"sync_s": 1})
-    run.wait_for_step = partial(runs._WatchedRun.wait_for_step, run)
+    run.wait_for_step = partial(runs.WatchedRun.wait_for_step, run)
     trial: Any = SimpleNamespace(figures={})
     monkeypatch.setattr(runs, "start_run", lambda *_: nullcontext(run))
     monkeypatch.setattr(runs, "usable_memory", lambda: SimpleNamespace(total=10**15))
