@@ -10,7 +10,7 @@ from typing import NamedTuple
 from elastic_train.config import RunConfig
 from elastic_train.config.accelerator_limits import asks_for_accelerators
 from elastic_train.config.errors import WARNING
-from elastic_train.config.keys import setting_text, value_text
+from elastic_train.config.keys import value_text
 from elastic_train.config.scheduler import kubernetes_forms as forms
 from elastic_train.config.scheduler.kubernetes_template import worker_of
 from elastic_train.config.scheduler.mounts import mount_warnings
@@ -69,7 +69,7 @@ def job_notes(config: RunConfig) -> Iterator[str]:
     if 0 < gpus < (ranks := ranks_on_host(config)):
         yield (
             f"{WARNING}{key} gives a host {gpus:g} GPUs, too few for its {ranks} ranks, which take one each: raise "
-            f"{setting_text(config, 'orchestrator.hosts_per_replica')}, or ask for more GPUs"
+            "orchestrator.hosts_per_replica, or ask for more GPUs"
         )
     key, asked = _memory_limit(config)
     if asked and asked < (estimate := _estimate(config)):

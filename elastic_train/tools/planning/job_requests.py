@@ -112,5 +112,5 @@ def _example(config: RunConfig) -> _ExampleJob:
     if address == _UNKNOWN:
         placeholders.append(f"{_UNKNOWN} for its address")
     if config.scheduler.kind == "kubernetes" and not config.scheduler.python:
-        placeholders.append("and with `manifests` this machine's Python for the image's python3")
+        placeholders.append("and this machine's Python for the image's python3 if you start with `manifests`")
     return _ExampleJob(queue, request, placeholders)

@@ -384,7 +384,7 @@ class TestFiles:
 class TestCapacity:
     def test_model_that_fits_the_accelerator_is_ok(self, make_config) -> None:
         finding = only(hardware.judge_device(large(make_config), accelerated()))
-        assert (finding.level, finding.text) == (Level.OK, "a rank needs about 43.1 GB of 206.0 GB")
+        assert (finding.level, finding.text) == (Level.OK, "a rank needs about 43.2 GB of 206.0 GB")
 
     @pytest.mark.parametrize(
         ("memory", "kind", "level"),
@@ -412,8 +412,8 @@ class TestCapacity:
 
     def test_without_accelerators_the_host_holds_the_model_too(self, make_config) -> None:
         config = make_config(model__flavor='"8B"', orchestrator__replicas="1", training__local_batch_size="1")
-        # One rank: 32 bytes for each parameter, 16 for a checkpoint and 8 for a slow peer; 16 more for the model.
-        without_model = HostMemory(total=530 * 10**9, available=530 * 10**9)
+        # One rank: 32 bytes for each parameter and 8 for a slow peer; 16 more for the model.
+        without_model = HostMemory(total=400 * 10**9, available=400 * 10**9)
         assert levels(hardware.judge_host(config, accelerated(1), without_model)) == [Level.OK]
         assert levels(hardware.judge_host(config, CPU_ONLY, without_model)) == [Level.ERROR]
 
