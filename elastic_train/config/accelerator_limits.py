@@ -6,6 +6,7 @@ and for any config on a machine that has some. They stop a run, but not the comm
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from functools import partial
 from importlib.metadata import requires, version
@@ -20,6 +21,7 @@ _ROW_MULTIPLE = 8
 """The grouped matmul of experts takes rows of whole 16 bytes, in bfloat16."""
 _MOST_EXPERTS = 1023
 """Of one rank: the grouped matmul prepares them in one block of threads."""
+_AMD = re.compile(r"AMD\.COM/|(?<![A-Z])MI[0-9]{3}")
 _FLEX_COMPILERS = ("inductor", "aot_eager")
 
 
@@ -37,12 +39,16 @@ def asks_for_accelerators(config: RunConfig) -> str:
     return next((key for key, is_asking in asks.items() if is_asking), "")
 
 
+def gpu_hints(config: RunConfig) -> str:
+    """Return, in capitals, all that the config may say about the kind of its GPUs."""
+    scheduler, slurm, pods = config.scheduler, config.scheduler.slurm, config.scheduler.kubernetes
+    texts = (config.job.description, slurm.partition, slurm.gres, slurm.constraint, scheduler.skypilot.accelerators)
+    return " ".join((*texts, *pods.node_selector, *pods.resources)).upper()
+
+
 def uses_nccl_on_cuda(config: RunConfig) -> bool:
     """Return whether the replicas exchange by NCCL itself, as far as the config and this environment's torch tell."""
-    scheduler = config.scheduler
-    names_amd = any(name.startswith("amd.com/") for name in scheduler.kubernetes.resources)
-    names_amd |= scheduler.skypilot.accelerators.upper().startswith("MI")
-    return config.diloco.backend == "nccl" and not names_amd and "rocm" not in version("torch")
+    return config.diloco.backend == "nccl" and not _AMD.search(gpu_hints(config)) and "rocm" not in version("torch")
 
 
 def accelerator_problem(config: RunConfig) -> str:

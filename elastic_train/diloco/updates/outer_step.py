@@ -104,5 +104,6 @@ def probe(device: torch.device) -> int:
             encode(codec, [Difference(anchor, parameters)], message, old_error=old_error, new_error=new_error)
         after = OuterState(anchor=torch.empty_like(anchor), momentum=torch.empty_like(anchor))
         (candidate_piece,) = outer_step(outer, [WeightedSum(codec, messages, weights, _PROBE_NUMEL)], before, after, 0)
-        sums += [*candidate_piece, hash_sum(new_error)]
+        anchor_sum, momentum_sum, is_spoiled = candidate_piece
+        sums += [anchor_sum, momentum_sum, not is_spoiled, hash_sum(new_error)]
     return combine(map(int, sums))

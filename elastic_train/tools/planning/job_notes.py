@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from elastic_train.config import RunConfig
-from elastic_train.config.accelerator_limits import asks_for_accelerators
+from elastic_train.config.accelerator_limits import asks_for_accelerators, gpu_hints
 from elastic_train.config.errors import WARNING
 from elastic_train.config.keys import value_text
 from elastic_train.config.scheduler import kubernetes_forms as forms
@@ -81,9 +81,7 @@ def job_notes(config: RunConfig) -> Iterator[str]:
 
 def gpu_memory_notes(config: RunConfig) -> Iterator[str]:
     """Yield a warning if a rank needs more than the GPU that the config names, or else than a usual one."""
-    scheduler, slurm = config.scheduler, config.scheduler.slurm
-    texts = (config.job.description, slurm.partition, slurm.gres, slurm.constraint, scheduler.skypilot.accelerators)
-    named = re.findall("|".join(_LARGER_GPUS_GB), " ".join((*texts, *scheduler.kubernetes.node_selector)).upper())
+    named = re.findall("|".join(_LARGER_GPUS_GB), gpu_hints(config))
     has_gb = min((_LARGER_GPUS_GB[name] for name in named), default=_USUAL_GPU_GB)
     if (needed := memory_of(config).on_device) > _USABLE_SHARE * has_gb * 1e9:
         yield (

@@ -157,7 +157,8 @@ def test_nccl_on_cuda_works_in_the_rank_with_large_buckets_unless_told_otherwise
     assert (diloco.overlaps, diloco.bucket_mb) == (overlaps, bucket_mb)
 
 
-def test_pods_that_ask_for_amds_gpus_keep_the_overlap_whatever_torch_wrote_them(monkeypatch) -> None:
+@pytest.mark.parametrize("name", ["llama3_8b_k8s_mi355x.toml", "llama3_8b_slurm_mi300x.toml"])
+def test_a_config_that_names_amds_gpus_keeps_the_overlap_whatever_torch_reads_it(monkeypatch, name) -> None:
     install_torch(monkeypatch, "2.14.1")
 
-    assert load_config(CONFIGS / "llama3_8b_k8s_mi355x.toml", NCCL | GRADIENTS, {}).config.diloco.overlaps
+    assert load_config(CONFIGS / name, NCCL | GRADIENTS, {}).config.diloco.overlaps

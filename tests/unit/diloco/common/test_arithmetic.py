@@ -121,7 +121,8 @@ def test_every_operation_rounds_by_itself():
 def test_a_number_that_is_not_finite_shows_unless_its_weight_is_zero(make, name, poison, index):
     values = numbers(6, 2500, 2)
     values[4, index] = poison
-    assert [sync(make(name), values, weights, start=0)[3][2] for weights in ([0.5, 0.5], [1.0, 0.0])] == [False, True]
+    is_spoiled = [sync(make(name), values, weights, start=0)[3][2] for weights in ([0.5, 0.5], [1.0, 0.0])]
+    assert is_spoiled == [True, False]
 
 
 def test_tensors_that_do_not_fit_never_reach_a_kernel():

@@ -104,9 +104,10 @@ def test_each_size_has_the_times_of_its_own_number_of_replicas(simulate):
 
 @pytest.mark.parametrize("flags", [("--faults.every_s", 30), ("--jitter", 0.5), ("--exchange_s", 5)], ids=str)
 def test_advice_against_the_dry_runs_says_so(simulate, flags):
-    assert advised(400, dry_run(H100, {})) == "gradients"
+    keys = {"diloco.compression": "bf16"}
+    assert advised(400, dry_run(H100, keys)) == "gradients"
 
-    (line,) = [line for line in simulate(H100, {}, *flags).splitlines() if "take diloco.averaging" in line]
+    (line,) = [line for line in simulate(H100, keys, *flags).splitlines() if "take diloco.averaging" in line]
 
     assert line.startswith('  take diloco.averaging = "updates"')
-    assert 'The dry run\'s estimate for this link is 99.5%, and so "gradients": it leaves out failures' in line
+    assert 'The dry run\'s estimate for this link is 85.7%, and so "gradients": it leaves out failures' in line
