@@ -67,7 +67,9 @@ def test_replicas_that_average_gradients_train_through_a_kill_as_torchtitan_does
     assert [heal["replica"] for heal in named(run, "heal_finished")] == [1]
     logged = [(record["step"], record["loss"]) for record in run.metrics()]
     assert {step for step, _ in logged} == expected.keys()
-    assert [loss for _, loss in logged] == pytest.approx([expected[step] for step, _ in logged], rel=1e-6)
+    # The two sides add the gradients in different orders. After some steps, a weight that differs in its last bit is
+    # rounded to another float8 number.
+    assert all(loss == pytest.approx(expected[step], rel=1e-6 if step <= 2 else 5e-5) for step, loss in logged), logged
     notes = [note["text"] for note in named(run, "note") if "converted" in note["text"]]
     assert notes == ['"quantize.linear.float8" has converted 10 of 11 linear layers']
 

@@ -99,7 +99,7 @@ def denied(*args, **kwargs):
     raise OSError("denied")
 
 info = CheckpointInfo(step=1, outer_step=1, state_hash="", full=True, origin={})
-writes = [(writing.Staging, "prepare", 0), (writing.dcp.FileSystemWriter, "write_data", 1), (writing, "finish", 0)]
+writes = [(writing.Staging, "prepare", 0), (writing.TensorFiles, "write_data", 1), (writing, "finish", 0)]
 for owner, name, failing in writes:
     sound = getattr(owner, name)
     if rank == failing:

@@ -47,7 +47,8 @@ def warnings(out: str) -> list[str]:
 
 @pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.stem)
 def test_init_and_the_examples_operate_a_run_alike(init, path):
-    example = load_config(path, {}, {}).config
+    # A description that names AMD's GPUs changes a default, and init is not told the GPUs of a SLURM cluster.
+    example = load_config(path, {"job.description": "an example"}, {}).config
     scheduler, pods = example.scheduler, example.scheduler.kubernetes
     flags = f"{scheduler.kind} --size {example.model.flavor} --averaging {example.diloco.averaging}"
     flags += f" --nodes {example.orchestrator.replicas} --gpus_per_node {example.orchestrator.procs_per_replica}"

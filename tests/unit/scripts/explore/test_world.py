@@ -556,7 +556,7 @@ def test_a_restore_that_is_decided_as_the_last_holder_catches_up_loses_no_commit
         Fault(kind=Kind.KILL, delay_s=1.54),
     )
 
-    outcome = in_own_process(play, Schedule(77202, settings, faults))
+    outcome = in_own_process(play, Schedule(77221, settings, faults))
 
     assert outcome.violations == []
     assert [event["outer_step"] for event in named(outcome, "heal_finished") + named(outcome, "run_restored")] == [1, 1]
