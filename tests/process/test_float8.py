@@ -1,5 +1,6 @@
 """Whole runs and parallel layouts in emulated float8, against torchtitan's own trainer with its own converter."""
 
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -42,8 +43,12 @@ def plain_losses(flags: dict[str, str], folder: Path) -> dict[int, float]:
 
 
 def test_replicas_that_average_gradients_train_through_a_kill_as_torchtitan_does(
-    launch: Launch, tmp_path: Path
+    launch: Launch, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
+    # As in the ranks. More threads add in another order, and a weight that differs in its last bit may be rounded to
+    # another float8 number. That changes the loss as much as float8 itself does.
+    request.addfinalizer(partial(torch.set_num_threads, torch.get_num_threads()))
+    torch.set_num_threads(1)
     # The scales depend on the sequences of a pass, so both sides take them one by one.
     common = {
         "training.steps": "12",
@@ -67,9 +72,7 @@ def test_replicas_that_average_gradients_train_through_a_kill_as_torchtitan_does
     assert [heal["replica"] for heal in named(run, "heal_finished")] == [1]
     logged = [(record["step"], record["loss"]) for record in run.metrics()]
     assert {step for step, _ in logged} == expected.keys()
-    # The two sides add the gradients in different orders. After some steps, a weight that differs in its last bit is
-    # rounded to another float8 number.
-    assert all(loss == pytest.approx(expected[step], rel=1e-6 if step <= 2 else 5e-5) for step, loss in logged), logged
+    assert [loss for _, loss in logged] == pytest.approx([expected[step] for step, _ in logged], rel=1e-6)
     notes = [note["text"] for note in named(run, "note") if "converted" in note["text"]]
     assert notes == ['"quantize.linear.float8" has converted 10 of 11 linear layers']
 
