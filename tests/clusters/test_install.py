@@ -33,6 +33,7 @@ THROUGH_A_KILL = {
     "lighthouse.min_replicas": 2,
     "recovery.standby": "false",
 }
+FLOAT8 = ("--model.converters", "quantize.linear.float8", "--quantize.linear.float8.filter_fqns", "output")
 EXCHANGE_TESTS = (
     "exchange",
     "diloco/common/test_peer_collectives.py",
@@ -113,13 +114,13 @@ def test_an_image_with_another_torch_and_its_own_constraints_keeps_its_packages_
 # -- the null device, which needs that torch
 
 
-def on_the_null_device(image: Image, *flags: str) -> dict:
-    words = (image.programs / "python", "-m", "scripts.bench_device", "--replicas", 3, "--json", *flags)
+def on_the_null_device(image: Image, replicas: int, *flags: str) -> dict:
+    words = (image.programs / "python", "-m", "scripts.bench_device", "--replicas", replicas, "--json", *flags)
     return json.loads(output_of(*words, cwd=ROOT).splitlines()[-1])
 
 
 def test_the_host_does_not_hold_up_the_gpu_of_an_8b_rank(image: Image) -> None:
-    figures = on_the_null_device(image, "--no_passes")
+    figures = on_the_null_device(image, 3, "--no_passes")
 
     sync, step, state_hash = figures["diloco"]["sync"], figures["gradients"]["step"], figures["gradients"]["state_hash"]
     # Each of a rank's 4.0 GB in buckets of 128 MiB.
@@ -132,26 +133,25 @@ def test_the_host_does_not_hold_up_the_gpu_of_an_8b_rank(image: Image) -> None:
 
 
 @pytest.mark.extended
-def test_an_8b_rank_compiles_for_an_h100_once_and_stays_within_the_dry_runs_memory(image: Image) -> None:
-    figures = on_the_null_device(image)
+@pytest.mark.parametrize("has_float8", [False, True], ids=["bfloat16", "float8"])
+def test_an_8b_rank_compiles_for_an_h100_once_and_stays_within_the_dry_runs_memory(image: Image, has_float8) -> None:
+    if has_float8:
+        output_of(image.programs / "pip", "install", "--no-compile", "-c", OLDEST, "torchao")
 
-    first, restarted = figures["diloco"]["compiler"], figures["diloco"]["after_restart"]
+    figures = on_the_null_device(image, 1, "--averaging", "diloco", "--", *FLOAT8 * has_float8)["diloco"]
+
+    first, restarted = figures["compiler"], figures["after_restart"]
     assert min(first["graphs_compiled"], first["kernels_compiled"], restarted["kernels_loaded"]) > 0
     assert (restarted["graphs_compiled"], restarted["kernels_compiled"]) == (0, 0)
-    assert figures["gradients"]["step"]["waits"] <= 3
-    for way in figures.values():
-        assert 0.8 < way["peak_bytes"]["reserved"] / way["peak_bytes"]["estimated"] <= 1
+    assert 0.8 < figures["peak_bytes"]["reserved"] / figures["peak_bytes"]["estimated"] <= 1
 
 
 @pytest.mark.extended
-def test_an_8b_rank_compiles_its_float8_kernels_once(image: Image) -> None:
-    output_of(image.programs / "pip", "install", "--no-compile", "-c", OLDEST, "torchao")
-    float8 = ("--model.converters", "quantize.linear.float8", "--quantize.linear.float8.filter_fqns", "output")
+def test_a_whole_8b_step_with_averaged_gradients_waits_three_times_and_fits_the_estimate(image: Image) -> None:
+    figures = on_the_null_device(image, 1, "--averaging", "gradients")["gradients"]
 
-    figures = on_the_null_device(image, "--averaging", "diloco", "--replicas", "1", "--", *float8)["diloco"]
-
-    assert figures["compiler"]["kernels_compiled"] > 0 == figures["after_restart"]["kernels_compiled"]
-    assert figures["peak_bytes"]["reserved"] <= figures["peak_bytes"]["estimated"]
+    assert figures["step"]["waits"] <= 3
+    assert 0.8 < figures["peak_bytes"]["reserved"] / figures["peak_bytes"]["estimated"] <= 1
 
 
 def test_a_death_during_the_launch_of_a_collective_does_not_reach_nccls_double_free(image: Image) -> None:
