@@ -68,9 +68,11 @@ class Averager:
                 make_bucket(slice(at, min(at + size, stop)), weights, buffer_index=number % BUFFERS)
                 for number, at in enumerate(range(start, stop, size))
             ]
-            if buckets and optimizer is None:
+            if not buckets:
+                return
+            if optimizer is None:
                 run(buckets, Bucket.fill, exchange, lambda bucket: None)
-            elif buckets and optimizer is not None:
+            else:
                 run(buckets, writer.fill, exchange, partial(writer.step, optimizer))
 
         size, border = self._bucket_numel, fragment.buffers_start

@@ -10,6 +10,7 @@ from elastic_train.config import load_config
 from elastic_train.tools.doctor.compute_mode import DEFAULT, EXCLUSIVE, PROHIBITED, judge_modes, read_mode
 from elastic_train.tools.doctor.finding import Level
 from tests.support.paths import CONFIGS
+from tests.support.skipping import skip_outside_ci
 
 # GPU 2 is behind MPS, and the driver of GPU 3 is too old to say.
 DRIVER = """
@@ -28,8 +29,9 @@ OVERLAPS = NCCL | {"diloco.averaging": '"gradients"', "diloco.overlap_backward":
 ONE_RANK = {"orchestrator.procs_per_replica": "1"}
 
 
-@pytest.mark.skipif(not shutil.which("cc"), reason="no C compiler")
 def test_the_mode_is_read_from_the_driver(tmp_path: Path) -> None:
+    if not shutil.which("cc"):
+        skip_outside_ci("needs a C compiler")
     library = str(tmp_path / "driver.so")
     subprocess.run(["cc", "-shared", "-fPIC", "-xc", "-", "-o", library], input=DRIVER, text=True, check=True)
 
