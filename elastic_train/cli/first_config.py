@@ -51,13 +51,16 @@ from elastic_train.replica.weights.initial import find_initial_weights
 from elastic_train.storage.store_path import is_url, parse_url
 from elastic_train.tools.planning.averaging import advice, failure_text
 from elastic_train.tools.planning.input_notes import epochs_notes
-from elastic_train.tools.planning.job_notes import HostNeeds, host_needs
+from elastic_train.tools.planning.job_notes import HostNeeds, fits_its_gpus, host_needs
 from elastic_train.tools.planning.memory import needed_on_host
 
 _LARGE_DIM = 1024
 """From this width on, a model gets settings for accelerators."""
+_RECOMPUTED_DIM = 8192
+"""From this width on, the backward pass recomputes every layer, as in torchtitan's configs for Llama 3 70B and 405B."""
 _LONGEST_ON_CPU, _LONGEST_ON_GPU = 1024, 8192
 """Of a sequence, unless the user names its length."""
+_NODES_OF_A_REPLICA = (1, 2, 4, 8, 16, 32)
 _EPOCHS = 2
 """Of a trained model, as in Tulu 3 (arXiv 2411.15124). With more, a model tends to memorize small data."""
 
@@ -140,7 +143,7 @@ def first_config(answers: InitAnswers) -> FirstConfig:
     check_store(answers)
     check_data(answers)
     model = _model_of(answers)
-    answers, notes = _with_length(_with_seq_len(answers, model), model)
+    answers, notes = _with_length(_with_enough_gpus(_with_seq_len(answers, model), model), model)
     return _config_for(answers, model._replace(notes=[*model.notes, *notes]))
 
 
@@ -157,6 +160,20 @@ def _with_seq_len(answers: InitAnswers, model: _Model) -> InitAnswers:
     most = min(_LONGEST_ON_GPU if _layout(answers, model).gpus else _LONGEST_ON_CPU, shape_of(model.settings).positions)
     fitting = min(1 << max(0, longest - 1).bit_length(), most)
     return replace(answers, seq_len=fitting) if fitting > config.training.seq_len else answers
+
+
+def _with_enough_gpus(answers: InitAnswers, model: _Model) -> InitAnswers:
+    """Return the answers with as many nodes in a replica as the model needs, if the user has left that open."""
+    gpus = _layout(answers, model).gpus
+    if answers.gpus is not None or not gpus or answers.scheduler in ("local", "ssh"):
+        return answers
+    for nodes in _NODES_OF_A_REPLICA:
+        larger = replace(answers, gpus=nodes * gpus) if nodes > 1 else answers
+        # The given numbers may not allow such replicas.
+        with suppress(ConfigError):
+            if fits_its_gpus(_config_of(_entries(larger, model), model)):
+                return larger
+    return answers
 
 
 def _with_length(answers: InitAnswers, model: _Model) -> tuple[InitAnswers, list[str]]:
@@ -341,7 +358,9 @@ def _training(answers: InitAnswers, model: _Model) -> Iterator[Entry]:
     yield Entry("lr_scheduler.warmup_steps", max(1, min(1000, steps // 10)))
     if not is_large:
         yield Entry("activation_checkpoint.mode", "none")
-    elif _layout(answers, model).gpus and not is_wrapped(model.settings):
+    elif shape_of(model.settings).dim >= _RECOMPUTED_DIM:
+        yield Entry("activation_checkpoint.mode", "full", "With less recomputation, the activations alone fill a GPU.")
+    if is_large and _layout(answers, model).gpus and not is_wrapped(model.settings):
         yield Entry(
             "compile.enable", True, "Faster steps after a slow first one. Restarts and new hosts reuse the kernels."
         )

@@ -114,7 +114,7 @@ class _Family(click.Choice[str]):
     "--gpus",
     type=click.IntRange(min=0),
     metavar="N",
-    help="GPUs of each replica, on all its nodes together. [default: by size, or its share of --nodes]",
+    help="GPUs of each replica, on all its nodes together. [default: as its size needs, or its share of --nodes]",
 )
 @click.option(
     "--gpus_per_node",

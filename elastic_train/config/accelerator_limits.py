@@ -51,6 +51,15 @@ def uses_nccl_on_cuda(config: RunConfig) -> bool:
     return config.diloco.backend == "nccl" and not _AMD.search(gpu_hints(config)) and "rocm" not in version("torch")
 
 
+def overlap_notes(config: RunConfig) -> Iterator[str]:
+    """Yield a note if averaged gradients take the slower path. The configs of earlier releases ask for it."""
+    if config.diloco.traits.averages_gradients and config.diloco.overlap_backward and uses_nccl_on_cuda(config):
+        yield (
+            "diloco.overlap_backward = true hides nothing with NCCL on NVIDIA's GPUs, and copies the gradients through "
+            "the host: there, false is faster"
+        )
+
+
 def accelerator_problem(config: RunConfig) -> str:
     """Return why the accelerators that a checked config asks for cannot train it; else an empty string."""
     problems = refused_by_accelerators(config) if asks_for_accelerators(config) else ()

@@ -18,7 +18,7 @@ from typing import Any
 from pydantic import ValidationError
 
 from elastic_train.config import toml_text
-from elastic_train.config.accelerator_limits import accelerator_problem
+from elastic_train.config.accelerator_limits import accelerator_problem, overlap_notes
 from elastic_train.config.checks import check, late_fault_notes, no_room_notes
 from elastic_train.config.defaults import adapted, ignored
 from elastic_train.config.errors import ConfigError, nearest
@@ -172,6 +172,7 @@ def load_config(
         *(source_notes(config) if has_steps else ()),
         *(optimizer_notes(config) if has_steps else ()),
         *no_room_notes(config, config.orchestrator.replicas),
+        *overlap_notes(config),
         *slurm_notes(config),
         *almost_url_notes(config),
         *(late_fault_notes(config) if has_steps else ()),

@@ -216,6 +216,11 @@ def expert_ranks(config: RunConfig) -> int:
     return config.orchestrator.procs_per_replica // others
 
 
+def ranks_route_same_tokens(config: RunConfig) -> bool:
+    """Return whether several ranks of a replica each choose the experts for one token, as tensor parallel ones do."""
+    return config.parallelism.tensor_parallel_degree > 1 and bool(shape_of(config.model).experts)
+
+
 def _experts(config: RunConfig) -> Iterator[Problem]:
     key, procs = "parallelism.expert_parallel_degree", "orchestrator.procs_per_replica"
     degree, experts = config.parallelism.expert_parallel_degree, shape_of(config.model).experts

@@ -127,15 +127,22 @@ class Loan:
     """A snapshot that another thread reads, and that its owner leaves untouched until the loan ends or is recalled."""
 
     def __init__(
-        self, published: Callable[[], Snapshot], moments: Mapping[str, torch.Tensor], *, is_short: bool
+        self,
+        published: Callable[[], Snapshot],
+        moments: Mapping[str, torch.Tensor],
+        *,
+        is_short: bool,
+        spare_bytes: int,
     ) -> None:
         """
         Args:
             published: waits for the snapshot, which may still be being made.
             moments: the live tensors that its inner section is a copy of.
             is_short: the owner will recall it at the next commit.
+            spare_bytes: the host memory that the owner may yet allocate, to keep a snapshot for a slow reader.
         """
         self.is_short = is_short
+        self.spare_bytes = spare_bytes
         self.published = published
         self.moments = moments
         self.has_ended = False

@@ -8,6 +8,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ from elastic_train import titan_fixes  # isort: skip  (must come before the rest
 
 import torch
 from torchtitan.components.dataloader import DataloaderExhaustedError
+from torchtitan.distributed import ParallelDims
 from torchtitan.distributed.utils import set_pg_timeouts
 
 from elastic_train.config.length import STEPS
@@ -43,7 +45,7 @@ from elastic_train.replica.rank_setup import check_vocabulary, set_environment
 from elastic_train.replica.sync_events import SyncEvents
 from elastic_train.replica.titan.comm_traces import defer_traces_folder
 from elastic_train.replica.titan.garbage import GarbageCollector
-from elastic_train.replica.titan.gpu_kernels import backend_notes, require_same_exchange
+from elastic_train.replica.titan.gpu_kernels import fallback_note, without_deepep
 from elastic_train.replica.titan.padding import PaddingTrainer
 from elastic_train.replica.titan.quantization import quantization_notes
 from elastic_train.replica.titan.step_metrics import logging_rank
@@ -88,19 +90,17 @@ class ElasticTrainer(PaddingTrainer):
         # A donor, a checkpoint or a file will replace the initial weights.
         has_weights = incarnation.joining or incarnation.resume or config.checkpoint.initial_load_path
         self._counters = StepCounters()
-        super().__init__(
-            defer_traces_folder(
-                translate(
-                    config,
-                    slot=incarnation.slot,
-                    run_dir=incarnation.run_dir,
-                    data=incarnation.data,
-                    new_weights=not has_weights,
-                    roles_by_place=incarnation.roles_by_place,
-                )
-            )
+        self._run_config = config
+        self._translate = partial(
+            translate,
+            slot=incarnation.slot,
+            run_dir=incarnation.run_dir,
+            data=incarnation.data,
+            new_weights=not has_weights,
+            roles_by_place=incarnation.roles_by_place,
         )
-        replica_group = ReplicaGroup(self.config.comm.init_timeout_seconds)
+        super().__init__(defer_traces_folder(self._translate(config)))
+        replica_group = self._replica_group
         self.context = RankContext(
             incarnation=incarnation,
             device=self.device,
@@ -153,10 +153,19 @@ class ElasticTrainer(PaddingTrainer):
             tokenizer_size=self.tokenizer.get_vocab_size(),
             model_size=self.model_config.vocab_size,
         )
-        require_same_exchange(config, replica_group.gather_texts)
-        for note in (*backend_notes(config), *quantization_notes(config, self.model_config)):
+        for note in filter(None, (self._fallback_note, *quantization_notes(config, self.model_config))):
             self.context.sync_events.note_once(note, self.context.schedule.first, note)
         self.loop = TrainingLoop(self, engine_builder, events=events, drain_request=drain_request)
+
+    def init_distributed(self) -> ParallelDims:
+        """Also let the ranks agree on the experts' exchange. torchtitan calls this before it builds the model."""
+        parallel_dims = super().init_distributed()
+        self._replica_group = ReplicaGroup(self.config.comm.init_timeout_seconds)
+        self._fallback_note = fallback_note(self._run_config, self._replica_group.gather_texts)
+        if self._fallback_note:
+            # The ranks that have DeepEP would wait in its exchange for those that do not.
+            self.config.model_spec.model = self._translate(without_deepep(self._run_config)).model_spec.model
+        return parallel_dims
 
     # torchtitan keeps these two on the trainer. Here they are part of the state, which heals and resumes replace.
     @property

@@ -213,6 +213,26 @@ def test_a_rank_with_half_of_the_estimate_runs_out_of_memory(launch: Launch, sim
 
 @pytest.mark.slow
 @pytest.mark.extended
+def test_a_replica_with_deepep_on_only_some_ranks_trains_without_it(
+    launch: Launch, simulated: Simulated, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (libraries := tmp_path / "libraries").mkdir()
+    (libraries / "deep_ep.py").write_text('import os\n\nif os.environ["RANK"] == "0":\n    ElasticBuffer = None\n')
+    monkeypatch.setenv("PYTHONPATH", str(libraries), prepend=os.pathsep)
+    settings = TWO_RANKS | {"orchestrator.replicas": 1, "lighthouse.min_replicas": 1, "training.steps": 2}
+    settings |= {"model.name": "deepseek_v3", "training.mixed_precision_param": "bfloat16"}
+    settings |= {"parallelism.expert_parallel_degree": 2, "parallelism.expert_parallel_comm_backend": "deepep"}
+
+    run = start(launch, simulated(), settings, new_server=True)
+
+    assert run.wait(END_S) == 0, run.tail()
+    assert not named(run, "failure_detected")
+    (note,) = [note["text"] for note in named(run, "note") if "all-to-all" in note["text"]]
+    assert note.startswith("on rank 1, ")
+
+
+@pytest.mark.slow
+@pytest.mark.extended
 def test_the_simulated_device_reports_a_race_when_a_wait_is_removed(
     launch: Launch, simulated: Simulated, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

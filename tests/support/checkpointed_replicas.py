@@ -18,7 +18,7 @@ from elastic_train.data.position import PositionTable, ShardPosition
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.revision import LiveConfig
 from elastic_train.diloco.schedule import OuterSchedule
-from elastic_train.replica.checkpoint.content import copy_full_state, estimated_bytes, load_checkpoint
+from elastic_train.replica.checkpoint.content import copy_full_state, copy_parameters, estimated_bytes, load_checkpoint
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
 from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.replica.checkpoint.writer import CheckpointWriter
@@ -75,6 +75,9 @@ class Replica(TrainingState):
 
     def copy(self, copies=None):
         return copy_full_state(self, self.engine, self.config.diloco, copies)
+
+    def copy_parameters(self, copies, dtype):
+        return copy_parameters(self.model_parts, self.engine, self.config.diloco, copies, dtype)
 
     def load(self, checkpoint):
         return load_checkpoint(checkpoint, self, self.config.diloco)

@@ -167,7 +167,10 @@ class SnapshotPublisher:
         """
         if self._newest is None or (self._newest.done() and any(map(self.newest.is_retired, (INNER, OUTER)))):
             return None
-        loan = Loan(self._newest.result, self._moments, is_short=len(self._buffer_sets) == 1)
+        is_short = len(self._buffer_sets) == 1
+        anchors = [fragment.committed.anchor for fragment in self._fragments if self._lacks_spare(fragment)]
+        spare_bytes = sum(2 * anchor.nbytes for anchor in anchors if anchor.is_cpu)
+        loan = Loan(self._newest.result, self._moments, is_short=is_short, spare_bytes=spare_bytes)
         self._loans = [*(earlier for earlier in self._loans if not earlier.has_ended), loan]
         return loan
 
@@ -182,8 +185,7 @@ class SnapshotPublisher:
 
         Gigabytes take seconds to allocate and lock. In the sync, they would make this replica late for its peers.
         """
-        has_spare = fragment in self._spares or fragment in self._new_spares
-        if has_spare or len(self._buffer_sets) == 1 or not self._is_published.is_set():
+        if not self._lacks_spare(fragment) or not self._is_published.is_set():
             return
         if any(self._loans_of(snapshot) for snapshot in self._serving(fragment.candidate)):
             self._new_spares[fragment] = in_daemon_thread(fragment.new_state)
@@ -226,6 +228,10 @@ class SnapshotPublisher:
             )
 
         return destination
+
+    def _lacks_spare(self, fragment: FlatFragment) -> bool:
+        """Return whether a slow reader would make it allocate one. With a single buffer set, none is waited for."""
+        return len(self._buffer_sets) > 1 and fragment not in self._spares and fragment not in self._new_spares
 
     def _serving(self, state: OuterState) -> list[Snapshot]:
         """Return the snapshots that have its memory."""

@@ -99,8 +99,9 @@ class Checkpointer:
             info = self._gather_info(engine, full)
             # Keep only one copy on the host at a time.
             self._writer.join(self._record_progress)
-            loan = engine.lend_snapshot() if full else None
-            copies = HostCopies(loan, trains_on=not wait, host_ranks=len(self._context.incarnation.ranks))
+            copies = HostCopies(
+                engine.lend_snapshot(), trains_on=not wait, host_ranks=len(self._context.incarnation.ranks)
+            )
             entries = self._copy_state(engine, full, copies)
             if entries is None:
                 copies.close()
@@ -159,11 +160,12 @@ class Checkpointer:
     def _copy_state(self, engine: OuterSync, full: bool, copies: HostCopies) -> dict[str, Any] | None:
         """Return the checkpoint's entries on the host; None if any rank fails to copy them."""
         entries: dict[str, Any] | None = None
+        diloco, dtype = self._context.config.diloco, TORCH_DTYPE_MAP[self._settings.export_dtype]
         try:
             if full:
-                entries = copy_full_state(self._state, engine, self._context.config.diloco, copies)
+                entries = copy_full_state(self._state, engine, diloco, copies)
             else:
-                entries = copy_parameters(self._state.model_parts, TORCH_DTYPE_MAP[self._settings.export_dtype])
+                entries = copy_parameters(self._state.model_parts, engine, diloco, copies, dtype)
         except (RuntimeError, MemoryError):  # torch's allocators raise a RuntimeError
             logger.exception("the state of step %d could not be copied to the host", self._state.counters.step)
         return entries if self._context.replica_group.all(entries is not None and engine.has_sound_frozen()) else None

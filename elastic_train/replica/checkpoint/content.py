@@ -86,7 +86,7 @@ def copy_full_state(
     """
     parts, copies = state.model_parts, copies or HostCopies()
     entries: dict[str, Any] = {}
-    if diloco.traits.outer_state is OuterStateKind.FLAT and engine.momentum():
+    if _has_flat_state(engine, diloco):
         _register_snapshot_tensors(parts, engine, diloco, copies)
         entries[OUTER_MOMENTUM] = by_parameter(parts, diloco.fragments, engine.momentum(), copies)
         if _has_own_anchor(parts, diloco):
@@ -100,6 +100,10 @@ def copy_full_state(
         TRAIN_STATE: asdict(state.counters),
         **entries,
     }
+
+
+def _has_flat_state(engine: OuterSync, diloco: DilocoConfig) -> bool:
+    return diloco.traits.outer_state is OuterStateKind.FLAT and bool(engine.momentum())
 
 
 def _register_snapshot_tensors(
@@ -138,12 +142,16 @@ def estimated_bytes(
     return sum(sizes) * config.parallelism.pipeline_parallel_degree // len(sizes)
 
 
-def copy_parameters(model_parts: Sequence[nn.Module], dtype: torch.dtype) -> dict[str, Any]:
-    """Return host copies of the parameters, in ``dtype``, and of the buffers. All ranks must call this."""
-    entries: dict[str, Any] = HostCopies().of(ModelWrapper(model_parts).state_dict())
+def copy_parameters(
+    model_parts: Sequence[nn.Module], engine: OuterSync, diloco: DilocoConfig, copies: HostCopies, dtype: torch.dtype
+) -> dict[str, Any]:
+    """Return host copies of the parameters, in ``dtype``, and of the buffers. Call it as ``copy_full_state``."""
+    if _has_flat_state(engine, diloco):
+        _register_snapshot_tensors(model_parts, engine, diloco, copies)
+    entries = ModelWrapper(model_parts).state_dict()
     # The experts' bias keeps its type: its steps are finer than bfloat16.
     buffers = {canonical_fqn(name) for part in model_parts for name, _ in persistent_buffers(part)}
-    return {name: value if name in buffers else value.to(dtype) for name, value in entries.items()}
+    return {name: copies.of(value, None if name in buffers else dtype) for name, value in entries.items()}
 
 
 @torch.no_grad()

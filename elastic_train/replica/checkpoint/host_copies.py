@@ -24,8 +24,6 @@ from elastic_train.replica.checkpoint.storage import NotWritten
 from elastic_train.tensors.shards import local
 
 _STAGING_BYTES = 32 << 20
-_ROOM_FACTOR = 2
-"""A recall copies only if the host has room for so many copies. The transfer that has caused it needs memory too."""
 
 
 class SnapshotPosition(NamedTuple):
@@ -44,7 +42,7 @@ class _Placeholder(NamedTuple):
 
 
 class HostCopies:
-    """The copies for one checkpoint. Its writer must ``read`` each of them, then ``finish``, and always ``close``."""
+    """One checkpoint's copies. Its writer calls ``measure_room``, ``read`` and ``finish``, and always ``close``."""
 
     def __init__(self, loan: Loan | None = None, *, trains_on: bool = True, host_ranks: int = 1) -> None:
         """
@@ -61,6 +59,7 @@ class HostCopies:
         """By the addresses of their storages."""
         self._lock = runtime.Lock()
         self._failure = ""
+        self._had_room = False
         if loan is not None:
             loan.on_recall = self._on_recall
             for name, tensor in loan.moments.items():
@@ -72,13 +71,13 @@ class HostCopies:
             self._positions[_identity(tensor)] = position
 
     @torch.no_grad()
-    def of(self, state: Any) -> Any:
-        """Return the host copy of a nested state, with the same sharding."""
+    def of(self, state: Any, dtype: torch.dtype | None = None) -> Any:
+        """Return the host copy of a nested state, with the same sharding, and in ``dtype`` if that is given."""
         if isinstance(state, Mapping):
-            return {key: self.of(value) for key, value in state.items()}
+            return {key: self.of(value, dtype) for key, value in state.items()}
         if not isinstance(state, torch.Tensor):
             return state
-        copy = torch.empty_like(state.detach(), device="cpu", memory_format=torch.contiguous_format)
+        copy = torch.empty_like(state.detach(), dtype=dtype, device="cpu", memory_format=torch.contiguous_format)
         self.fill(copy, state)
         return copy
 
@@ -91,10 +90,19 @@ class HostCopies:
         else:
             _copy_to_host(flat, local(source.detach()).reshape(-1))
 
+    def measure_room(self) -> None:
+        """Note whether all ranks of the host could fill their placeholders, and still serve a slow peer.
+
+        No rank may have begun to. Its neighbours would count its copy twice, and give up a checkpoint that fits.
+        """
+        if (loan := self._loan) is not None:
+            needed = self._host_ranks * (self._placeholder_bytes() + loan.spare_bytes)
+            self._had_room = usable_memory().available >= needed
+
     def prepare(self, on_progress: Callable[[], None]) -> None:
-        """In the writer's thread, do now what a recall that is sure to come would make the trainer wait for."""
-        if self._trains_on and (loan := self._loan) is not None and loan.is_short:
-            with self._lock:
+        """In the writer's thread, do now what a recall at the next commit would make the trainer wait for."""
+        with self._lock:
+            if self._trains_on and self._loan is not None and self._loan.is_short and self._has_room():
                 self._fill_placeholders(on_progress)
 
     def read(self, tensor: torch.Tensor) -> torch.Tensor:
@@ -126,13 +134,19 @@ class HostCopies:
 
     def _on_recall(self, on_progress: Callable[[], None]) -> None:
         with self._lock:
-            size = sum(placeholder.flat.nbytes for placeholder in self._placeholders.values())
-            if usable_memory().available < _ROOM_FACTOR * self._host_ranks * size:
+            if self._loan is not None and not self._has_room():
                 self._failure = (
                     "training needs the memory that it was being written from, and the host has no room for a copy: "
                     "give the replicas more memory, or use faster storage"
                 )
             self._fill_placeholders(on_progress)
+
+    def _has_room(self) -> bool:
+        """The write may have begun hours ago, and other programs may have taken the memory since."""
+        return self._had_room and usable_memory().available >= self._placeholder_bytes()
+
+    def _placeholder_bytes(self) -> int:
+        return sum(placeholder.flat.nbytes for placeholder in self._placeholders.values())
 
     def _fill_placeholders(self, on_progress: Callable[[], None]) -> None:
         """Fill all of them, also those that were read: after an outage of a store the file begins anew."""

@@ -148,13 +148,15 @@ class CheckpointWriter:
         if self._clears_later:
             self._clears_later = False
             self._clearing.start()
+        self._copies = copies or HostCopies()
+        # The collective below keeps the other ranks' threads from copying before this.
+        self._copies.measure_room()
         if self._replica_group.any(self._progress.error is not None):
             # Some ranks may have failed in a collective that others never reached.
             dist.destroy_process_group(self._group)
             self._group = _new_group()
         self._progress, self._writes = WriteProgress(), self._writes + 1
         staging = Staging.of(self._folder, self._slot, self._incarnation, info.step, self._writes)
-        self._copies = copies or HostCopies()
         arguments = (state, self._copies, info, staging, self._progress, size, notes_failure)
         self._thread = runtime.Thread(target=self._write, args=arguments, name="checkpoint", daemon=True)
         self._thread.start()

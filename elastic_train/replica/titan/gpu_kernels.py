@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from elastic_train import titan_fixes  # isort: skip  (must come before the rest of torchtitan)
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from dataclasses import replace
 from importlib import import_module
 
 import torch
@@ -46,25 +47,27 @@ def choose_backends(config: RunConfig) -> Backends:
     if lack := _lack("FA4" if attention == "flex_flash" else flash):
         raise ConfigError(f'{setting_text(config, _ATTENTION)} {lack}; "flex" works on any GPU')
     if lack := _exchange_lack(config):
-        # Configs of earlier releases train with this value on any host. `backend_notes` tells the user.
+        # Configs of earlier releases train with this value on any host. `fallback_note` tells the user.
         if exchange != "deepep":
             raise ConfigError(f'{setting_text(config, _EXCHANGE)} {lack}; "standard" works on any GPU')
         exchange = DEFAULT_BACKENDS.exchange
     return Backends(attention, exchange)
 
 
-def backend_notes(config: RunConfig) -> Iterator[str]:
-    """Yield a note if ``choose_backends`` has not followed the config."""
-    if lack := _exchange_lack(config):
-        yield f"{setting_text(config, _EXCHANGE)} {lack}; the tokens travel by all-to-all instead"
-
-
-def require_same_exchange(config: RunConfig, gather_texts: Callable[[str], list[str]]) -> None:
-    """Raise ``ConfigError`` if only some of the replica's ranks have fallen back. They would wait for each other."""
+def fallback_note(config: RunConfig, gather_texts: Callable[[str], list[str]]) -> str:
+    """Return why the replica cannot use DeepEP; empty if it can, or need not. All of its ranks must call this."""
     lacks = gather_texts(_exchange_lack(config)) if _wanted_exchange(config) == "deepep" else []
-    if any(lacks) and not all(lacks):
-        rank, lack = next((rank, lack) for rank, lack in enumerate(lacks) if lack)
-        raise ConfigError(f'on rank {rank}, {setting_text(config, _EXCHANGE)} {lack}; "standard" works on any GPU')
+    if not any(lacks):
+        return ""
+    rank, lack = next((rank, lack) for rank, lack in enumerate(lacks) if lack)
+    where = "" if all(lacks) else f"on rank {rank}, "
+    return f"{where}{setting_text(config, _EXCHANGE)} {lack}; the tokens travel by all-to-all instead"
+
+
+def without_deepep(config: RunConfig) -> RunConfig:
+    """Return the config that a replica with a ``fallback_note`` builds its model from."""
+    parallelism = replace(config.parallelism, expert_parallel_comm_backend="standard")
+    return replace(config, parallelism=parallelism)
 
 
 def uses_symmetric_memory(config: RunConfig) -> bool:

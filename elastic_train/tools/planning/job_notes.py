@@ -79,15 +79,24 @@ def job_notes(config: RunConfig) -> Iterator[str]:
         )
 
 
+def fits_its_gpus(config: RunConfig) -> bool:
+    """Return whether a rank fits the GPU that the config names, or else a usual one."""
+    return memory_of(config).on_device <= _USABLE_SHARE * _gpu_gb(config) * 1e9
+
+
 def gpu_memory_notes(config: RunConfig) -> Iterator[str]:
-    """Yield a warning if a rank needs more than the GPU that the config names, or else than a usual one."""
-    named = re.findall("|".join(_LARGER_GPUS_GB), gpu_hints(config))
-    has_gb = min((_LARGER_GPUS_GB[name] for name in named), default=_USUAL_GPU_GB)
-    if (needed := memory_of(config).on_device) > _USABLE_SHARE * has_gb * 1e9:
+    """Yield a warning unless ``fits_its_gpus``."""
+    if not fits_its_gpus(config):
+        needed, has_gb = memory_of(config).on_device, _gpu_gb(config)
         yield (
             f"{WARNING}each GPU needs about {size_text(needed)}, which is too much for one of {has_gb} GB: unless "
             f"yours have {size_text(math.ceil(needed / _USABLE_SHARE))}, give a replica more GPUs (docs/tuning.md)"
         )
+
+
+def _gpu_gb(config: RunConfig) -> int:
+    named = re.findall("|".join(_LARGER_GPUS_GB), gpu_hints(config))
+    return min((_LARGER_GPUS_GB[name] for name in named), default=_USUAL_GPU_GB)
 
 
 def _estimate(config: RunConfig) -> int:

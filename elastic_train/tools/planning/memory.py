@@ -13,10 +13,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from importlib.metadata import version
 from typing import NamedTuple
 
 from elastic_train.config import RunConfig
+from elastic_train.config.accelerator_limits import uses_nccl_on_cuda
 from elastic_train.config.derived import (
     DTYPE_BYTES,
     FIRST_PIECE_SHARE,
@@ -375,8 +375,8 @@ def _bucket(config: RunConfig, share: Share) -> int:
 
 
 def has_library_processes(config: RunConfig) -> bool:
-    """Return whether NCCL or RCCL would run in processes of its own, with this environment's torch."""
-    return config.diloco.overlaps or "rocm" in version("torch")
+    """Return whether a config with ``backend = "nccl"`` would run NCCL or RCCL in processes of its own."""
+    return config.diloco.overlaps or not uses_nccl_on_cuda(config)
 
 
 def beside_the_rank(config: RunConfig, location: str) -> Iterator[Item]:

@@ -245,7 +245,7 @@ def torch_notes(config: RunConfig) -> Iterator[str]:
     """Yield what follows from this environment's torch. A plan is often made where no run will start."""
     if config.diloco.backend == "nccl" and not has_library_processes(config):
         yield (
-            "the memory is estimated for CUDA, as this environment's torch is not built for ROCm; "
+            "the memory is estimated for CUDA, as neither the config nor this environment's torch tells of AMD's GPUs; "
             "RCCL's processes take several GB more for each rank, also on its host"
         )
 

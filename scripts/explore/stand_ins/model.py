@@ -292,7 +292,7 @@ def copy_full_state(
     }
 
 
-def copy_parameters(model_parts: Sequence[nn.Module], dtype: object) -> dict[str, Any]:
+def copy_parameters(model_parts: Sequence[nn.Module], *_: object) -> dict[str, Any]:
     return {"rows": np.stack([parameter.data.numpy() for parameter in model_parts[0].layers.parameters()])}
 
 

@@ -232,13 +232,24 @@ def test_the_last_line_is_the_manuals_command(init, flags, ending):
         ("kubernetes --image i --namespace train --volume data:/data", 'training.dataset = "/runs/data" is on none'),
         ("ssh --hosts a,b --gpus 16 --gpus_per_node 8", "the GPUs of 4 hosts"),
         ("slurm --size 8B --nodes 32 --gpus 256", "with one replica"),
-        ("slurm --size 70B", "too much for one of 80 GB"),
+        ("slurm --size 70B --gpus 8", "too much for one of 80 GB"),
     ],
 )
 def test_a_job_that_would_fail_or_endanger_others_is_a_warning(init, flags, expected):
     (warning,) = warnings(init(flags)[1])
 
     assert expected in warning
+
+
+@pytest.mark.parametrize(
+    ("flags", "replicas", "hosts"),
+    [("70B", 2, 4), ("70B --nodes 32", 8, 4), ("70B --nodes 32 --replicas 4", 4, 8), ("8B --gpus_per_node 1", 2, 4)],
+)
+def test_a_replica_gets_the_nodes_that_its_model_needs(init, flags, replicas, hosts):
+    config, out = init(f"slurm --size {flags}")
+
+    assert (config.orchestrator.replicas, config.orchestrator.hosts_per_replica) == (replicas, hosts)
+    assert not warnings(out)
 
 
 @pytest.mark.parametrize(("steps", "warns"), [(2, False), (10_000, True)])

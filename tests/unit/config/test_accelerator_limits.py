@@ -157,6 +157,18 @@ def test_nccl_on_cuda_works_in_the_rank_with_large_buckets_unless_told_otherwise
     assert (diloco.overlaps, diloco.bucket_mb) == (overlaps, bucket_mb)
 
 
+@pytest.mark.parametrize(
+    ("name", "overlaps", "has_note"),
+    [("h100_gradients", "true", True), ("h100_gradients", "false", False), ("mi300x", "true", False)],
+)
+def test_an_overlap_that_only_costs_time_is_noted(name, overlaps, has_note) -> None:
+    flags = GRADIENTS | {"diloco.overlap_backward": overlaps}
+
+    notes = load_config(CONFIGS / f"llama3_8b_slurm_{name}.toml", flags, {}).notes
+
+    assert any("hides nothing" in note for note in notes) is has_note
+
+
 @pytest.mark.parametrize("name", ["llama3_8b_k8s_mi355x.toml", "llama3_8b_slurm_mi300x.toml"])
 def test_a_config_that_names_amds_gpus_keeps_the_overlap_whatever_torch_reads_it(monkeypatch, name) -> None:
     install_torch(monkeypatch, "2.14.1")

@@ -14,7 +14,14 @@ from torchtitan.distributed.pipeline_parallel import (
 )
 
 from elastic_train.config import ConfigError, RunConfig, load_config
-from elastic_train.config.parallelism import SCHEDULES, kept_microbatches, machine_problem, modules_of_ranks, stages
+from elastic_train.config.parallelism import (
+    SCHEDULES,
+    kept_microbatches,
+    machine_problem,
+    modules_of_ranks,
+    ranks_route_same_tokens,
+    stages,
+)
 from tests.support.paths import CONFIGS
 
 CONFIG = CONFIGS / "llama3_debug.toml"
@@ -182,3 +189,16 @@ def test_a_layout_that_this_machine_cannot_run_is_named(tmp_path: Path) -> None:
     assert lacks(**pipeline) == f'parallelism.pipeline_parallel_schedule_csv = "{file}" is not a file here'
     file.touch()
     assert lacks(**pipeline) == ""
+
+
+@pytest.mark.parametrize(
+    ("name", "tensor", "expected"), [("gpt_oss", 2, True), ("gpt_oss", 1, False), ("llama3", 2, False)]
+)
+def test_only_the_tensor_parallel_ranks_of_a_model_with_experts_route_the_same_tokens(name, tensor, expected) -> None:
+    flags = {
+        "model.name": name,
+        "parallelism.tensor_parallel_degree": str(tensor),
+        "orchestrator.procs_per_replica": "2",
+    }
+
+    assert ranks_route_same_tokens(load_config(CONFIGS / "llama3_tiny.toml", flags, {}).config) is expected

@@ -13,6 +13,7 @@ from elastic_train.events import read_all
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.replica import rank_supervisor
+from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.log_segments import Segment
 from elastic_train.replica.rank_supervisor import RankSupervisor
 from tests.support.event_logs import named
@@ -165,3 +166,14 @@ def test_failed_spawn_is_logged_with_the_hosts_name_and_time(tmp_path, monkeypat
 
     with closing(Segment(tmp_path, 0)) as segment:
         play(scenario)
+
+
+@pytest.mark.parametrize(
+    ("hosts", "rank", "host"), [(("a",), None, "a"), (("a", "b"), 0, "a"), (("a", "b"), None, None)]
+)
+def test_a_host_is_not_blamed_for_ranks_that_may_wait_for_another_host(tmp_path, hosts, rank, host):
+    config = RunConfig(orchestrator=OrchestratorConfig(procs_per_replica=4, hosts_per_replica=len(hosts)))
+    incarnation = make_incarnation(config=config, run_dir=tmp_path, hosts=hosts)
+    hang = ReplicaFailure(cause="hang", rank=rank, step=7, error="made no progress")
+
+    assert rank_supervisor._record_failure(incarnation, hang).host == host

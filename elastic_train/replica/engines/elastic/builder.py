@@ -12,8 +12,8 @@ import xxhash
 
 from elastic_train import titan_fixes
 from elastic_train.config import digest
-from elastic_train.config.model.schema import shape_of
 from elastic_train.config.optimizer_checks import rounds_stochastically
+from elastic_train.config.parallelism import ranks_route_same_tokens
 from elastic_train.device import numa_node_of
 from elastic_train.diloco.common.commit import HeldCommit
 from elastic_train.diloco.common.connections import Connections
@@ -174,9 +174,8 @@ class ElasticBuilder(EngineBuilder):
                 channel_device=group.device if config.peer_ckpt.transport == "process_group" else None,
                 tls=tls_of(config.peer_ckpt),
                 quorums_before=incarnation.quorums_before,
-                # Tensor parallel ranks each route the same tokens. One bit of difference in their routers would now and
-                # then send a token to different experts.
-                adds_in_order=config.parallelism.tensor_parallel_degree > 1 and bool(shape_of(config.model).experts),
+                # One bit of difference in those ranks' routers would now and then send a token to different experts.
+                adds_in_order=ranks_route_same_tokens(config),
                 largest_step=max([1.0, *(muon.largest_step() for muon in muons)]),
             ),
             live=context.live,

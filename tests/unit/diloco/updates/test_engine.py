@@ -409,3 +409,19 @@ def test_the_commit_after_the_last_step_takes_no_change() -> None:
         run.change(RunChange(number=1, settings={"training.steps": 10}))
         run.interval()
         assert [replica.live.revision.number for replica in run.replicas] == [0, 0]
+
+
+def test_the_spare_memory_for_a_slow_checkpoint_is_allocated_while_the_replica_trains(monkeypatch) -> None:
+    with world(1) as run:
+        (replica,) = run.replicas
+        run.interval()
+        loan = replica.engine.lend_snapshot()
+        run.interval()
+        allocated, new_state = threading.Event(), FlatFragment.new_state
+        monkeypatch.setattr(FlatFragment, "new_state", lambda fragment: (allocated.set(), new_state(fragment))[1])
+
+        replica.train(1.0)
+
+        assert allocated.wait(TIMEOUT_S)
+        assert run.each(Replica.sync)[0].kind is SyncKind.COMMITTED
+        assert not loan.published().is_retired("outer")

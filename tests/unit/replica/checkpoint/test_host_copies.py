@@ -15,16 +15,20 @@ from elastic_train.replica.checkpoint import host_copies
 from elastic_train.replica.checkpoint.host_copies import HostCopies
 from elastic_train.replica.checkpoint.storage import NotWritten
 from elastic_train.replica.training_state import moments
-from tests.support.checkpointed_replicas import END_S, RecordedWriter, make_replica
+from tests.support.checkpointed_replicas import END_S, NUMEL, RecordedWriter, make_replica
 from tests.support.healing import commit_at
 from tests.support.replica_groups import Alone, group_of_one
+
+COPY_BYTES = 16 * NUMEL + 2 * 4
+"""Weights, outer momentum and two moments; and the counts of steps of two tensors."""
+SPARE_BYTES = 8 * NUMEL
 
 
 class SlowCopies(HostCopies):
     """The writer stalls at its third tensor, until ``may_go_on``."""
 
-    def __init__(self, loan):
-        super().__init__(loan)
+    def __init__(self, loan, host_ranks):
+        super().__init__(loan, host_ranks=host_ranks)
         self.has_stalled, self.may_go_on = threading.Event(), threading.Event()
         self.reads, self.copied, self.most_held = 0, [], 0
 
@@ -43,7 +47,7 @@ class SlowCopies(HostCopies):
 class Rank:
     """A replica with the part of an engine that publishes, which has begun a checkpoint of its first commit."""
 
-    def __init__(self, folder, snapshots=2):
+    def __init__(self, folder, snapshots=2, host_ranks=1):
         self.replica, self.recorded = make_replica(), RecordedWriter(folder / "checkpoints")
         (self.fragment,) = fragments = flatten(self.replica.model_parts, device=torch.device("cpu"), pin_memory=False)
         hooks = SimpleNamespace(
@@ -60,7 +64,7 @@ class Rank:
         )
         self.commit()
         self.expected = tensors_in(RecordedWriter(folder / "expected").write(self.replica))
-        self.copies = SlowCopies(self.publisher.lend())
+        self.copies = SlowCopies(self.publisher.lend(), host_ranks)
         self.recorded.writer.start(self.replica.copy(self.copies), self.replica.info, copies=self.copies)
         assert self.copies.has_stalled.wait(END_S)
 
@@ -128,20 +132,78 @@ def test_a_single_snapshot_is_copied_before_the_storage_is_asked(tmp_path):
     rank.finish()
 
 
-def test_a_checkpoint_is_given_up_rather_than_exhaust_the_hosts_memory(tmp_path, monkeypatch):
-    rank = Rank(tmp_path)
+@pytest.fixture
+def room(monkeypatch):
+    room = SimpleNamespace(available=0)
+    monkeypatch.setattr(host_copies, "usable_memory", lambda: room)
+    return room
+
+
+def test_a_copy_that_fits_is_made_although_the_hosts_other_ranks_have_made_theirs(tmp_path, room):
+    room.available = 8 * (COPY_BYTES + SPARE_BYTES)
+    rank = Rank(tmp_path, host_ranks=8)
+    rank.commit()
+
+    room.available = COPY_BYTES
+    rank.publisher.make_room([INNER, OUTER])
+
+    rank.finish()
+
+
+@pytest.mark.parametrize(
+    ("at_the_start", "at_the_recall"), [(8 * (COPY_BYTES + SPARE_BYTES) - 1,) * 2, (1 << 30, COPY_BYTES - 1)]
+)
+def test_a_checkpoint_is_given_up_rather_than_exhaust_the_hosts_memory(tmp_path, room, at_the_start, at_the_recall):
+    room.available = at_the_start
+    rank = Rank(tmp_path, host_ranks=8)
     rank.commit()
     placeholders = [placeholder.flat.fill_(7) for placeholder in rank.copies._placeholders.values()]
-    # Room for the copy, but for nothing beside it.
-    room = SimpleNamespace(available=sum(flat.nbytes for flat in placeholders))
-    monkeypatch.setattr(host_copies, "usable_memory", lambda: room)
 
+    room.available = at_the_recall
     rank.publisher.make_room([INNER, OUTER])
 
     assert all((flat == 7).all() for flat in placeholders)
     with pytest.raises(NotWritten, match="no room for a copy"):
         rank.finish()
     assert not rank.recorded.saved
+
+
+def test_a_spare_that_is_allocated_already_needs_no_further_room(tmp_path):
+    rank = Rank(tmp_path)
+    assert rank.publisher.lend().spare_bytes == SPARE_BYTES
+
+    for _ in range(2):
+        rank.commit()
+
+    assert rank.publisher.lend().spare_bytes == 0
+    rank.finish()
+
+
+@pytest.mark.parametrize("ends_in_time", [True, False])
+def test_without_room_for_its_copy_a_single_snapshot_is_written_in_place_until_the_next_commit(
+    tmp_path, room, ends_in_time
+):
+    room.available = COPY_BYTES - 1
+    rank = Rank(tmp_path, snapshots=1)
+    assert rank.copies.copied
+
+    if ends_in_time:
+        rank.finish()
+    else:
+        rank.commit()
+        with pytest.raises(NotWritten, match="no room for a copy"):
+            rank.finish()
+
+
+def test_the_last_weights_are_written_from_the_snapshot_too(tmp_path):
+    rank = Rank(tmp_path)
+    rank.finish()
+    copies, linear = HostCopies(rank.publisher.lend(), trains_on=False), rank.replica.model_parts[0]
+
+    entries = rank.replica.copy_parameters(copies, torch.bfloat16)
+
+    entries["weight"].fill_(7)
+    torch.testing.assert_close(copies.read(entries["weight"]), linear.weight.bfloat16(), rtol=0, atol=0)
 
 
 @pytest.mark.parametrize("is_recalled", [False, True])

@@ -27,7 +27,8 @@ from elastic_train.data.position import PositionTable, ShardPosition
 from elastic_train.diloco.updates.outer_state import flatten
 from elastic_train.replica.checkpoint import completion, storage, tensor_files
 from elastic_train.replica.checkpoint import writer as writing
-from elastic_train.replica.checkpoint.content import copy_parameters, fill_fragments
+from elastic_train.replica.checkpoint.content import fill_fragments
+from elastic_train.replica.checkpoint.host_copies import HostCopies
 from elastic_train.replica.checkpoint.storage import NotWritten, check, writes_under_way
 from elastic_train.replica.checkpoint.unfinished import staging_folder
 from elastic_train.replica.checkpoint.write_progress import ReplicaWrite
@@ -389,7 +390,7 @@ def test_concurrent_writes_of_one_step_leave_one_checkpoint(tmp_path, monkeypatc
 def test_model_only_checkpoint_has_the_parameters_in_the_export_dtype(tmp_path: Path) -> None:
     replica, recorded = make_replica(), RecordedWriter(tmp_path)
 
-    recorded.writer.start(copy_parameters(replica.model_parts, torch.bfloat16), replica.info)
+    recorded.writer.start(replica.copy_parameters(HostCopies(), torch.bfloat16), replica.info)
     recorded.writer.wait()
 
     tensors = dcp.FileSystemReader(recorded.saved[0].path).read_metadata().state_dict_metadata

@@ -169,11 +169,11 @@ def test_a_rank_that_runs_no_python_hangs(incarnation: Incarnation) -> None:
     assert silence_s >= 0.05
 
 
-def hang_of(incarnation, monkeypatch, phase, stuck_s, silent_s, *, stopped=None, has_accelerator=True):
+def hang_of(incarnation, monkeypatch, phase, stuck_s, silent_s, *, stopped=None, idle=None, has_accelerator=True):
     """The failure that is found at once, if ranks 2 and 3 have been stuck and silent for so long; else None."""
     for rank, stuck, silent in zip(incarnation.ranks, stuck_s, silent_s, strict=True):
         heartbeat = Heartbeat(incarnation.heartbeat_file(rank), has_accelerator=has_accelerator)
-        heartbeat.record_progress(phase, 7)
+        heartbeat.record_progress(Phase.IDLE if rank == idle else phase, 7)
         heartbeat._progress_at -= stuck
         sample = heartbeat._pack_sample(time.monotonic() - silent)
         heartbeat.close()
@@ -219,6 +219,10 @@ def test_no_rank_is_named_if_several_are_stuck(incarnation, monkeypatch, stuck_s
 
     assert (failure.cause, failure.rank, failure.step) == ("hang", rank, 7)
     assert ("may wait for another rank" in failure.error) is (rank is None)
+
+
+def test_a_rank_that_hangs_is_named_if_its_neighbour_only_idles_at_the_start_barrier(incarnation, monkeypatch):
+    assert hang_of(incarnation, monkeypatch, Phase.BUILD, (9000, 9000), (0, 0), idle=2).rank == 3
 
 
 def test_a_watch_tells_whether_its_process_is_stopped():

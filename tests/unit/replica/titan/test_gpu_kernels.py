@@ -10,7 +10,7 @@ from torchtitan.models.common import token_dispatcher
 from torchtitan.models.common.attention import VarlenAttention
 
 from elastic_train.config import ConfigError
-from elastic_train.replica.titan.gpu_kernels import backend_notes, require_same_exchange
+from elastic_train.replica.titan.gpu_kernels import fallback_note
 from tests.support.gpu_models import claim_gpu, tiny_config, translated
 
 ATTENTION, EXCHANGE = "model.attn_backend", "parallelism.expert_parallel_comm_backend"
@@ -33,6 +33,10 @@ def with_libraries(monkeypatch):
 
 def kernels_of_attention(flags):
     return [layer.attention.inner_attention for layer in translated(flags).model_spec.model.layers]
+
+
+def note_of(flags):
+    return fallback_note(tiny_config(flags), lambda own: [own, own])
 
 
 def dispatchers(flags):
@@ -68,7 +72,7 @@ def test_varlen_keeps_the_sliding_window_and_needs_no_library_before_hopper(monk
 def test_every_layer_gets_the_exchange_if_its_experts_are_spread(with_libraries, model, exchange, dispatcher):
     flags = model | {EXCHANGE: exchange, "activation_checkpoint.mode": "full"}
     assert dispatchers(flags | SPREAD) == {dispatcher}
-    assert not list(backend_notes(tiny_config(flags | SPREAD)))
+    assert not note_of(flags | SPREAD)
     assert dispatchers(flags) == {token_dispatcher.AllToAllTokenDispatcher}
     # torchtitan checks the rest of its config against the exchange.
     config = translated(flags | SPREAD)
@@ -82,7 +86,7 @@ def test_fsdp_gets_symmetric_memory(with_libraries):
 def test_a_cpu_trains_a_config_for_gpus_with_its_own_kernels():
     flags = QWEN | SYMMETRIC | {ATTENTION: "flex_flash", EXCHANGE: "hybridep"}
     assert dispatchers(flags) == {token_dispatcher.AllToAllTokenDispatcher}
-    assert not list(backend_notes(tiny_config(flags)))
+    assert not note_of(flags)
 
 
 @pytest.mark.parametrize(
@@ -115,15 +119,6 @@ def test_a_config_with_deepep_trains_without_it_as_in_earlier_releases(monkeypat
     monkeypatch.setitem(sys.modules, "deep_ep", SimpleNamespace(Buffer=1))
     flags = QWEN | {EXCHANGE: "deepep"} | flags
     assert dispatchers(flags) == {token_dispatcher.AllToAllTokenDispatcher}
-    (note,) = backend_notes(tiny_config(flags))
+    note = note_of(flags)
     assert reason in note
     assert note.endswith("the tokens travel by all-to-all instead")
-
-
-def test_deepep_on_only_some_hosts_of_a_replica_is_named_and_does_not_hang(with_libraries):
-    config = tiny_config(QWEN | {EXCHANGE: "deepep"})
-
-    require_same_exchange(config, lambda own: [own, own])
-    require_same_exchange(config, lambda own: ["needs DeepEP 2"] * 2)
-    with pytest.raises(ConfigError, match=r"on rank 1, .* needs DeepEP 2"):
-        require_same_exchange(config, lambda own: [own, "needs DeepEP 2"])

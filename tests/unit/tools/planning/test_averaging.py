@@ -77,8 +77,7 @@ def test_every_step_sends_all_gradients_and_a_joiner_takes_no_outer_state(compre
 
 @pytest.mark.parametrize("averaging", ["updates", "gradients"])
 def test_both_ways_are_estimated_for_either_config_on_rocm(monkeypatch, averaging):
-    for module in ("config.accelerator_limits", "tools.planning.memory"):
-        monkeypatch.setattr(f"elastic_train.{module}.version", lambda _: "2.14.1+rocm7.0")
+    monkeypatch.setattr("elastic_train.config.accelerator_limits.version", lambda _: "2.14.1+rocm7.0")
     of = config(diloco__averaging=averaging)
     # 7 bytes a parameter leave a host. A step of 6 s has a last backward pass of 1 s.
     at_100_s = 7 * PARAMETERS * 8 / 100e9

@@ -139,7 +139,7 @@ def test_page_locked_error_feedback_is_rounded_up_as_torch_allocates_it():
     ],
 )
 def test_nccl_between_replicas_takes_memory_in_other_processes(monkeypatch, torch_version, keys, on_device, on_host):
-    monkeypatch.setattr("elastic_train.tools.planning.memory.version", lambda _: torch_version)
+    monkeypatch.setattr("elastic_train.config.accelerator_limits.version", lambda _: torch_version)
 
     def assumed(backend: str, location: str) -> int:
         items = getattr(memory_of(config(diloco={**keys, "backend": backend})), location)
@@ -149,6 +149,15 @@ def test_nccl_between_replicas_takes_memory_in_other_processes(monkeypatch, torc
         on_device,
         on_host,
     ]
+
+
+def test_a_config_that_names_amds_gpus_gets_their_estimate_whatever_torch_reads_it(monkeypatch):
+    of_amd = config(job={"description": "On MI300X"}, diloco={"backend": "nccl"})
+    estimate = memory_of(of_amd)
+
+    monkeypatch.setattr("elastic_train.config.accelerator_limits.version", lambda _: "2.14.1+rocm7.0")
+
+    assert memory_of(of_amd) == estimate
 
 
 @pytest.mark.parametrize(("snapshots", "per_parameter"), [(2, 8), (1, 0)])

@@ -128,7 +128,7 @@ def test_with_an_accelerator_only_gloo_and_copies_take_time(settings, cores, sec
     [("2.13.0+cpu", ["the memory is"]), ("2.14.1+cu130", ["the memory is"]), ("2.14.1+rocm7.0", [])],
 )
 def test_torch_notes_depend_on_the_installed_build(monkeypatch, build, expected):
-    monkeypatch.setattr("elastic_train.tools.planning.memory.version", lambda _: build)
+    monkeypatch.setattr("elastic_train.config.accelerator_limits.version", lambda _: build)
 
     notes = torch_notes(load_config(CONFIGS / "llama3_8b_slurm_h100.toml", {}, {}).config)
 
