@@ -6,6 +6,8 @@ throw-away step also give the tokens of each expert in it, and fail if an inner 
 
 A layout with the flag ``PLAIN_FLOAT8`` trains with torchtitan's own trainer and its own converter.
 
+Each layout's ranks also check what they would copy for a checkpoint.
+
 A model with experts gets padded sequences. Its ranks also give the last layer's bias, which shows what was counted.
 """
 
@@ -14,12 +16,15 @@ from __future__ import annotations
 import json
 import multiprocessing
 import os
+import re
 import sys
 import tempfile
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import nullcontext
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -31,7 +36,10 @@ from torch.distributed.fsdp import FSDPModule
 from torchtitan.models.common.moe import MoE
 from torchtitan.trainer import Trainer
 
-from elastic_train.config import load_config
+from elastic_train.config import RunConfig, load_config
+from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.replica.checkpoint.content import copy_parameters
+from elastic_train.replica.checkpoint.host_copies import HostCopies
 from elastic_train.replica.compilation.compiler_fixes import adapt_compiler
 from elastic_train.replica.titan.padding import PaddingTrainer
 from elastic_train.replica.titan.step_metrics import logging_rank
@@ -87,6 +95,17 @@ def padded(batches: Iterator[Any]) -> Iterator[Any]:
         yield {"input": tokens, "positions": positions}, labels.masked_fill(in_padding >= 0, -100)
 
 
+def check_checkpoint_copies(trainer: Trainer, config: RunConfig) -> None:
+    """Together the ranks copy all of torchtitan's entries, and only one copies what that has gathered on all."""
+    entries = {name: value for part in trainer.model_parts for name, value in part.state_dict().items()}
+    engine: Any = SimpleNamespace(momentum=dict)
+    copies = copy_parameters(trainer.model_parts, engine, config.diloco, HostCopies(), torch.float32)
+    assert all(torch.equal(local(copy), local(entries[name]).cpu().float()) for name, copy in copies.items())
+    holders = Counter(" ".join(ReplicaGroup(180).gather_texts(" ".join(copies))).split())
+    assert entries.keys() <= holders.keys()
+    assert all(holders[name] == 1 for name in entries if re.search(r"qkv_linear\.w[qkv]\.", name)), holders
+
+
 def train(rank: int, ranks: int, flags: Mapping[str, str], store: str, results: Any) -> None:
     """One rank. The one that logs puts what it logged into ``results``."""
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(ranks))
@@ -124,6 +143,7 @@ def train(rank: int, ranks: int, flags: Mapping[str, str], store: str, results: 
                 for module in part.modules():
                     if isinstance(module, FSDPModule):
                         module.reshard()
+    check_checkpoint_copies(trainer, config)
     if experts:
         logged["bias"] = local(experts[-1].expert_bias_E).tolist()
     if rank == logging_rank(trainer.parallel_dims, trainer.config.parallelism.pipeline_parallel_schedule):

@@ -17,18 +17,23 @@ from __future__ import annotations
 
 from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
+import itertools
 import warnings
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import asdict, dataclass
 from typing import Any, NamedTuple
 
 import torch
+import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch import nn
 from torch.distributed.checkpoint.api import CheckpointException
+from torch.distributed.tensor import DTensor
 from torchtitan.components.checkpoint import DATALOADER, LR_SCHEDULER, OPTIMIZER, TRAIN_STATE, ModelWrapper
 from torchtitan.components.checkpointer.utils import canonical_fqn
+from torchtitan.models.common.attention import FusedQKVLinear
 
 from elastic_train.config import ConfigError, DilocoConfig, RunConfig
 from elastic_train.config.engines import OuterStateKind
@@ -92,7 +97,7 @@ def copy_full_state(
         if _has_own_anchor(parts, diloco):
             entries[OUTER_ANCHOR] = by_parameter(parts, diloco.fragments, engine.anchor(), copies)
     return {
-        **copies.of(ModelWrapper(parts).state_dict()),
+        **{name: copies.of(value) for name, value in _entries_to_write(parts)},
         OPTIMIZER: copies.of(state.optimizers.state_dict()),
         LR_SCHEDULER: copies.of(state.lr_schedulers.state_dict()),
         # Not the current positions: data read during a sync is not in the anchor.
@@ -148,10 +153,36 @@ def copy_parameters(
     """Return host copies of the parameters, in ``dtype``, and of the buffers. Call it as ``copy_full_state``."""
     if _has_flat_state(engine, diloco):
         _register_snapshot_tensors(model_parts, engine, diloco, copies)
-    entries = ModelWrapper(model_parts).state_dict()
     # The experts' bias keeps its type: its steps are finer than bfloat16.
     buffers = {canonical_fqn(name) for part in model_parts for name, _ in persistent_buffers(part)}
-    return {name: copies.of(value, None if name in buffers else dtype) for name, value in entries.items()}
+    return {
+        name: copies.of(value, None if name in buffers else dtype) for name, value in _entries_to_write(model_parts)
+    }
+
+
+def _entries_to_write(model_parts: Sequence[nn.Module]) -> Iterator[tuple[str, Any]]:
+    """Yield this rank's part of the model's ``state_dict``, and hold no entry longer than that. For all ranks at once.
+
+    Queries, keys and values are one matrix in memory and three in a checkpoint. To split it, torchtitan gathers it on
+    every rank. If all kept the result, each would hold a tenth of the whole model, on its GPU and then on its host. So
+    the ranks take turns in keeping it.
+    """
+    turns = itertools.count()
+
+    def keep_on_one_rank(module: nn.Module, entries: dict[str, Any], prefix: str, _: Any) -> None:
+        turn = next(turns)
+        for name in [name for name in entries if name.startswith(prefix)]:
+            if isinstance(tensor := entries[name], DTensor) and all(each.is_replicate() for each in tensor.placements):
+                ranks = tensor.device_mesh.mesh.flatten().tolist()
+                if ranks[turn % len(ranks)] != dist.get_rank():
+                    del entries[name]
+
+    for part in model_parts:
+        with ExitStack() as hooks:
+            for module in (module for module in part.modules() if isinstance(module, FusedQKVLinear)):
+                hooks.enter_context(module.register_state_dict_post_hook(keep_on_one_rank))
+            entries = part.state_dict()
+        yield from ((name, entries.pop(name)) for name in list(entries))
 
 
 @torch.no_grad()
