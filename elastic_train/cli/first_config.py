@@ -7,6 +7,7 @@ import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
@@ -52,12 +53,11 @@ from elastic_train.storage.store_path import is_url, parse_url
 from elastic_train.tools.planning.averaging import advice, failure_text
 from elastic_train.tools.planning.input_notes import epochs_notes
 from elastic_train.tools.planning.job_notes import HostNeeds, fits_its_gpus, host_needs
-from elastic_train.tools.planning.memory import needed_on_host
+from elastic_train.tools.planning.memory import memory_of, needed_on_host
+from elastic_train.tools.planning.plan import counted
 
 _LARGE_DIM = 1024
 """From this width on, a model gets settings for accelerators."""
-_RECOMPUTED_DIM = 8192
-"""From this width on, the backward pass recomputes every layer, as in torchtitan's configs for Llama 3 70B and 405B."""
 _LONGEST_ON_CPU, _LONGEST_ON_GPU = 1024, 8192
 """Of a sequence, unless the user names its length."""
 _NODES_OF_A_REPLICA = (1, 2, 4, 8, 16, 32)
@@ -143,7 +143,8 @@ def first_config(answers: InitAnswers) -> FirstConfig:
     check_store(answers)
     check_data(answers)
     model = _model_of(answers)
-    answers, notes = _with_length(_with_enough_gpus(_with_seq_len(answers, model), model), model)
+    answers, model = _fitted_to_gpus(_with_seq_len(answers, model), model)
+    answers, notes = _with_length(answers, model)
     return _config_for(answers, model._replace(notes=[*model.notes, *notes]))
 
 
@@ -162,18 +163,31 @@ def _with_seq_len(answers: InitAnswers, model: _Model) -> InitAnswers:
     return replace(answers, seq_len=fitting) if fitting > config.training.seq_len else answers
 
 
-def _with_enough_gpus(answers: InitAnswers, model: _Model) -> InitAnswers:
-    """Return the answers with as many nodes in a replica as the model needs, if the user has left that open."""
+def _fitted_to_gpus(answers: InitAnswers, model: _Model) -> tuple[InitAnswers, _Model]:
+    """Return the smallest replica in which a model fits the GPUs' memory, if need be with full recomputation.
+
+    A size that the user has chosen stays. If nothing fits, nothing changes, and ``cluster_notes`` warns.
+    """
     gpus = _layout(answers, model).gpus
-    if answers.gpus is not None or not gpus or answers.scheduler in ("local", "ssh"):
-        return answers
-    for nodes in _NODES_OF_A_REPLICA:
+    if not gpus or not model.is_large or fits_its_gpus(config := _config_of(_entries(answers, model), model)):
+        return answers, model
+    may_grow = answers.gpus is None and answers.scheduler not in ("local", "ssh")
+    recomputes = Entry("activation_checkpoint.mode", "full", "Slower steps, so that the model fits its GPUs.")
+    for nodes, entries in product(_NODES_OF_A_REPLICA if may_grow else (1,), ([], [recomputes])):
         larger = replace(answers, gpus=nodes * gpus) if nodes > 1 else answers
+        fitted = model._replace(entries=[*model.entries, *entries])
         # The given numbers may not allow such replicas.
         with suppress(ConfigError):
-            if fits_its_gpus(_config_of(_entries(larger, model), model)):
-                return larger
-    return answers
+            if fits_its_gpus(_config_of(_entries(larger, fitted), fitted)):
+                changes = {f"has {larger.gpus} GPUs": f"give --gpus {gpus}"} if nodes > 1 else {}
+                changes |= {"recomputes all activations": f"delete {recomputes.key}"} if entries else {}
+                note = (
+                    f"{model_title(model.settings)} would need {size_text(memory_of(config).on_device)} on each of "
+                    f"{counted(gpus, 'GPU')}, so a replica {' and '.join(changes)}: if your GPUs have that much, "
+                    f"{' and '.join(changes.values())}"
+                )
+                return larger, fitted._replace(notes=[*model.notes, note])
+    return answers, model
 
 
 def _with_length(answers: InitAnswers, model: _Model) -> tuple[InitAnswers, list[str]]:
@@ -237,7 +251,7 @@ def _config_for(answers: InitAnswers, model: _Model) -> FirstConfig:
 
 def averaging_advice(answers: InitAnswers) -> str:
     """Return the dry run's choice between DiLoCo and averaged gradients. Raises as `first_config` does."""
-    model = _model_of(answers)
+    answers, model = _fitted_to_gpus(answers, _model_of(answers))
     return advice(_config_of(_entries(answers, model), model))
 
 
@@ -358,9 +372,7 @@ def _training(answers: InitAnswers, model: _Model) -> Iterator[Entry]:
     yield Entry("lr_scheduler.warmup_steps", max(1, min(1000, steps // 10)))
     if not is_large:
         yield Entry("activation_checkpoint.mode", "none")
-    elif shape_of(model.settings).dim >= _RECOMPUTED_DIM:
-        yield Entry("activation_checkpoint.mode", "full", "With less recomputation, the activations alone fill a GPU.")
-    if is_large and _layout(answers, model).gpus and not is_wrapped(model.settings):
+    elif _layout(answers, model).gpus and not is_wrapped(model.settings):
         yield Entry(
             "compile.enable", True, "Faster steps after a slow first one. Restarts and new hosts reuse the kernels."
         )

@@ -31,7 +31,7 @@ import torch.distributed.checkpoint as dcp
 from torch import nn
 from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.tensor import DTensor
-from torchtitan.components.checkpoint import DATALOADER, LR_SCHEDULER, OPTIMIZER, TRAIN_STATE, ModelWrapper
+from torchtitan.components.checkpoint import DATALOADER, LR_SCHEDULER, OPTIMIZER, TRAIN_STATE
 from torchtitan.components.checkpointer.utils import canonical_fqn
 from torchtitan.models.common.attention import FusedQKVLinear
 
@@ -160,8 +160,22 @@ def copy_parameters(
     }
 
 
+def model_entries(model_parts: Sequence[nn.Module]) -> dict[str, Any]:
+    """Return the ``state_dict`` of all parts. All ranks must call this.
+
+    torchtitan's ``ModelWrapper`` would hold a second copy of all that is gathered for it: 27 GB on each GPU for 70B.
+    """
+    return {name: value for part in model_parts for name, value in part.state_dict().items()}
+
+
+def load_model_entries(model_parts: Sequence[nn.Module], entries: Mapping[str, Any]) -> None:
+    """The inverse of :func:`model_entries`. Other entries are ignored."""
+    for part in model_parts:
+        part.load_state_dict(entries, strict=False)
+
+
 def _entries_to_write(model_parts: Sequence[nn.Module]) -> Iterator[tuple[str, Any]]:
-    """Yield this rank's part of the model's ``state_dict``, and hold no entry longer than that. For all ranks at once.
+    """Return this rank's entries of the model, and hold none that the caller has taken. All ranks must call this.
 
     Queries, keys and values are one matrix in memory and three in a checkpoint. To split it, torchtitan gathers it on
     every rank. If all kept the result, each would hold a tenth of the whole model, on its GPU and then on its host. So
@@ -177,12 +191,12 @@ def _entries_to_write(model_parts: Sequence[nn.Module]) -> Iterator[tuple[str, A
                 if ranks[turn % len(ranks)] != dist.get_rank():
                     del entries[name]
 
-    for part in model_parts:
-        with ExitStack() as hooks:
-            for module in (module for module in part.modules() if isinstance(module, FusedQKVLinear)):
+    with ExitStack() as hooks:
+        for module in nn.ModuleList(model_parts).modules():
+            if isinstance(module, FusedQKVLinear):
                 hooks.enter_context(module.register_state_dict_post_hook(keep_on_one_rank))
-            entries = part.state_dict()
-        yield from ((name, entries.pop(name)) for name in list(entries))
+        entries = model_entries(model_parts)
+    return ((name, entries.pop(name)) for name in list(entries))
 
 
 @torch.no_grad()
@@ -199,11 +213,11 @@ def load_checkpoint(
     Raises:
         ConfigError: the checkpoint is for another model or optimizer.
     """
-    model, positions = ModelWrapper(state.model_parts), dict[str, torch.Tensor]()
+    positions: dict[str, torch.Tensor] = {}
     has_outer_state = diloco.traits.outer_state is OuterStateKind.FLAT and not averages_gradients
     momentum = like_parameters(state.model_parts) if has_outer_state else {}
     entries: dict[str, Any] = {
-        **model.state_dict(),
+        **model_entries(state.model_parts),
         # The live tensors: reading fills them.
         OPTIMIZER: {k: v for k, v in state.optimizers.state_dict().items() if k.startswith(_MOMENTS)},
         DATALOADER: positions,
@@ -217,7 +231,7 @@ def load_checkpoint(
         from_groups = _fit_moments(checkpoint.path, entries[OPTIMIZER], state)
         positions |= _stored_part(checkpoint.path, state.dataloader.committed)
         fill(entries, tensor_reader(checkpoint.path))
-        model.load_state_dict(entries)
+        load_model_entries(state.model_parts, entries)
         anchor = load_anchor(checkpoint.path, state.model_parts)
     except (CheckpointException, OSError) as error:
         raise ConfigError(

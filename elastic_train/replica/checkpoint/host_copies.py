@@ -24,6 +24,12 @@ from elastic_train.replica.checkpoint.storage import NotWritten
 from elastic_train.tensors.shards import local
 
 _STAGING_BYTES = 32 << 20
+_RESERVE_BYTES = 256 << 20
+"""What the copies leave free for each rank, which trains on meanwhile."""
+_NO_ROOM = (
+    "training needs the memory that it was being written from, and the host has no room for a copy: "
+    "give the replicas more memory, or use faster storage"
+)
 
 
 class SnapshotPosition(NamedTuple):
@@ -96,13 +102,13 @@ class HostCopies:
         No rank may have begun to. Its neighbours would count its copy twice, and give up a checkpoint that fits.
         """
         if (loan := self._loan) is not None:
-            needed = self._host_ranks * (self._placeholder_bytes() + loan.spare_bytes)
-            self._had_room = usable_memory().available >= needed
+            size = sum(placeholder.flat.nbytes for placeholder in self._placeholders.values())
+            self._had_room = usable_memory().available >= self._host_ranks * (size + loan.spare_bytes + _RESERVE_BYTES)
 
     def prepare(self, on_progress: Callable[[], None]) -> None:
         """In the writer's thread, do now what a recall at the next commit would make the trainer wait for."""
         with self._lock:
-            if self._trains_on and self._loan is not None and self._loan.is_short and self._has_room():
+            if self._trains_on and self._loan is not None and self._loan.is_short and self._had_room:
                 self._fill_placeholders(on_progress)
 
     def read(self, tensor: torch.Tensor) -> torch.Tensor:
@@ -134,24 +140,18 @@ class HostCopies:
 
     def _on_recall(self, on_progress: Callable[[], None]) -> None:
         with self._lock:
-            if self._loan is not None and not self._has_room():
-                self._failure = (
-                    "training needs the memory that it was being written from, and the host has no room for a copy: "
-                    "give the replicas more memory, or use faster storage"
-                )
+            if self._placeholders and not self._had_room:
+                self._failure = _NO_ROOM
             self._fill_placeholders(on_progress)
-
-    def _has_room(self) -> bool:
-        """The write may have begun hours ago, and other programs may have taken the memory since."""
-        return self._had_room and usable_memory().available >= self._placeholder_bytes()
-
-    def _placeholder_bytes(self) -> int:
-        return sum(placeholder.flat.nbytes for placeholder in self._placeholders.values())
 
     def _fill_placeholders(self, on_progress: Callable[[], None]) -> None:
         """Fill all of them, also those that were read: after an outage of a store the file begins anew."""
         self._check_snapshot()
         for placeholder in () if self._failure else self._placeholders.values():
+            # The room may be gone since the write began: another replica on this host may have started.
+            if usable_memory().available < self._host_ranks * (placeholder.flat.nbytes + _RESERVE_BYTES):
+                self._failure = _NO_ROOM
+                break
             placeholder.flat.copy_(self._in_snapshot(placeholder))
             on_progress()
         self._end_loan()

@@ -12,7 +12,6 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import nn
 from torch.distributed.checkpoint.api import CheckpointException
-from torchtitan.components.checkpoint import ModelWrapper
 from torchtitan.protocols.state_dict_adapter import BaseStateDictAdapter
 
 from elastic_train.config import ConfigError
@@ -23,6 +22,8 @@ from elastic_train.replica.checkpoint.content import (
     error_summary,
     fill,
     load_anchor,
+    load_model_entries,
+    model_entries,
     names_in,
 )
 from elastic_train.replica.checkpoint.tensor_files import tensor_reader
@@ -52,17 +53,17 @@ def load_weights(model_parts: Sequence[nn.Module], folder: Location, adapter: Ba
     Raises:
         ConfigError: the weights are for another model, or unreadable on this host.
     """
-    model = ModelWrapper(list(model_parts))
     try:
         if adapter is not None:
             assert isinstance(folder, Path), "the config refuses a URL"
             translation = Translation(adapter)
-            model.load_state_dict(translation.from_hf(_read_hf(folder, translation.to_hf(model.state_dict()))))
+            state = translation.from_hf(_read_hf(folder, translation.to_hf(model_entries(model_parts))))
+            load_model_entries(model_parts, state)
         else:
             if all_tensors(model_parts).keys() - names_in(folder, OUTER_ANCHOR):
-                state = model.state_dict()
+                state = model_entries(model_parts)
                 fill(state, tensor_reader(folder))
-                model.load_state_dict(state)
+                load_model_entries(model_parts, state)
             load_anchor(folder, model_parts)
     except (CheckpointException, OSError, IncompatibleWeights, SafetensorError) as error:
         raise ConfigError(

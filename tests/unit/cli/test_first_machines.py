@@ -242,13 +242,22 @@ def test_a_job_that_would_fail_or_endanger_others_is_a_warning(init, flags, expe
 
 
 @pytest.mark.parametrize(
-    ("flags", "replicas", "hosts"),
-    [("70B", 2, 4), ("70B --nodes 32", 8, 4), ("70B --nodes 32 --replicas 4", 4, 8), ("8B --gpus_per_node 1", 2, 4)],
+    ("flags", "replicas", "hosts", "mode"),
+    [
+        ("70B", 2, 4, "full"),
+        ("70B --nodes 32", 8, 4, "full"),
+        ("70B --nodes 32 --replicas 4", 4, 8, "full"),
+        ("32B --model qwen3", 2, 2, "full"),
+        ("8B --seq_len 24576", 2, 1, "full"),
+        ("8B --gpus_per_node 1", 2, 4, "selective"),
+    ],
 )
-def test_a_replica_gets_the_nodes_that_its_model_needs(init, flags, replicas, hosts):
+def test_a_replica_gets_the_nodes_and_the_recomputation_that_its_model_needs(init, flags, replicas, hosts, mode):
     config, out = init(f"slurm --size {flags}")
 
     assert (config.orchestrator.replicas, config.orchestrator.hosts_per_replica) == (replicas, hosts)
+    assert config.activation_checkpoint.mode == mode
+    assert ("recomputes all activations" in out, ", so a replica " in out) == (mode == "full", True)
     assert not warnings(out)
 
 

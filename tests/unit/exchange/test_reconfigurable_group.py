@@ -522,7 +522,7 @@ def test_the_library_is_not_aborted_while_it_launches_an_operation():
 
     def allreduce(*_):
         is_launching.set()
-        has_connected.wait()
+        assert has_connected.wait(60)
         calls.append("launched")
         return nccl_like.Work()
 
@@ -533,7 +533,7 @@ def test_the_library_is_not_aborted_while_it_launches_an_operation():
         joined.set_up()
         (group,) = joined.groups
         pending = group.start(Operation(Collective.ALL_REDUCE, torch.ones(4)))
-        is_launching.wait()
+        assert is_launching.wait(60)
 
         group.abort()
         with pytest.raises(ExchangeError):

@@ -135,6 +135,7 @@ def test_a_single_snapshot_is_copied_before_the_storage_is_asked(tmp_path):
 @pytest.fixture
 def room(monkeypatch):
     room = SimpleNamespace(available=0)
+    monkeypatch.setattr(host_copies, "_RESERVE_BYTES", 0)
     monkeypatch.setattr(host_copies, "usable_memory", lambda: room)
     return room
 
@@ -144,15 +145,13 @@ def test_a_copy_that_fits_is_made_although_the_hosts_other_ranks_have_made_their
     rank = Rank(tmp_path, host_ranks=8)
     rank.commit()
 
-    room.available = COPY_BYTES
+    room.available -= 7 * COPY_BYTES
     rank.publisher.make_room([INNER, OUTER])
 
     rank.finish()
 
 
-@pytest.mark.parametrize(
-    ("at_the_start", "at_the_recall"), [(8 * (COPY_BYTES + SPARE_BYTES) - 1,) * 2, (1 << 30, COPY_BYTES - 1)]
-)
+@pytest.mark.parametrize(("at_the_start", "at_the_recall"), [(8 * (COPY_BYTES + SPARE_BYTES) - 1,) * 2, (1 << 30, 7)])
 def test_a_checkpoint_is_given_up_rather_than_exhaust_the_hosts_memory(tmp_path, room, at_the_start, at_the_recall):
     room.available = at_the_start
     rank = Rank(tmp_path, host_ranks=8)
@@ -166,6 +165,23 @@ def test_a_checkpoint_is_given_up_rather_than_exhaust_the_hosts_memory(tmp_path,
     with pytest.raises(NotWritten, match="no room for a copy"):
         rank.finish()
     assert not rank.recorded.saved
+
+
+def test_the_copying_ends_before_the_hosts_ranks_together_take_the_last_memory(tmp_path, room):
+    room.available = 1 << 30
+    rank = Rank(tmp_path, host_ranks=8)
+    flats = iter([placeholder.flat for placeholder in rank.copies._placeholders.values()])
+
+    def on_copied():
+        room.available -= 8 * next(flats).nbytes
+
+    # Enough for each rank alone.
+    room.available = 4 * COPY_BYTES
+    rank.copies._on_recall(on_copied)
+
+    assert 0 <= room.available < 4 * COPY_BYTES
+    with pytest.raises(NotWritten, match="no room for a copy"):
+        rank.finish()
 
 
 def test_a_spare_that_is_allocated_already_needs_no_further_room(tmp_path):

@@ -122,3 +122,9 @@ def test_a_config_with_deepep_trains_without_it_as_in_earlier_releases(monkeypat
     note = note_of(flags)
     assert reason in note
     assert note.endswith("the tokens travel by all-to-all instead")
+
+
+def test_a_rank_with_deepep_learns_that_another_lacks_it(with_libraries):
+    note = fallback_note(tiny_config(QWEN | {EXCHANGE: "deepep"}), lambda own: [own, "needs DeepEP 2"])
+
+    assert note.startswith("on rank 1, ")
