@@ -363,7 +363,8 @@ def _training(answers: InitAnswers, model: _Model) -> Iterator[Entry]:
     yield from _data(answers.sources())
     yield Entry(STEPS, steps)
     seq_len = answers.seq_len or recipe.seq_len
-    yield Entry("training.seq_len", seq_len)
+    comment = "Tokens in a sequence, and so the context that the model learns. The examples for Llama 3 have 8192."
+    yield Entry("training.seq_len", seq_len, comment if is_large and not answers.weights else "")
     # The memory of a step goes by its tokens.
     batch = max(1, recipe.batch * recipe.seq_len // seq_len)
     yield Entry("training.local_batch_size", batch, "Sequences of each rank in one step.")

@@ -241,6 +241,14 @@ def cluster_notes(answers: InitAnswers, layout: NodeLayout, config: RunConfig) -
             f'{WARNING}the controller may create and delete any pod and Secret in the namespace "default": give the '
             "run its own with --namespace"
         )
+    # One spare is the usual way to survive the loss of a host.
+    if (spares := len(config.scheduler.hosts) - layout.nodes) > 1:
+        yield f"{spares} of the hosts are spares, which stay idle until one fails: to train on them, raise --replicas"
+    if answers.scheduler == "skypilot" and not answers.store:
+        yield (
+            f"{WARNING}the checkpoints would stay on the cloud's machines, and be lost with them: give --store, or set "
+            "job.dump_folder to a file system that they all mount"
+        )
     if answers.scheduler == "skypilot" and not answers.image:
         yield "the machines need elastic_train: set scheduler.skypilot.setup and scheduler.python (docs/skypilot.md)"
     yield from job_notes(config)

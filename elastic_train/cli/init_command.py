@@ -245,6 +245,16 @@ def _check_forms(answers: InitAnswers) -> None:
             raise click.UsageError(f"--volume {answers.volume!r} is not CLAIM:/PATH, as runs:/runs") from None
     if answers.namespace and not kubernetes_forms.is_namespace(answers.namespace):
         raise click.UsageError(f"--namespace {answers.namespace!r} must be at most 63 of a-z, 0-9 and inner hyphens")
+    has_gpus = answers.gpu_type and answers.gpus != 0
+    if has_gpus and answers.scheduler == "skypilot" and ":" in answers.gpu_type:
+        raise click.UsageError(
+            f"--gpu_type {answers.gpu_type!r} must be a name alone, as H100: --gpus gives the number"
+        )
+    if has_gpus and answers.scheduler == "kubernetes":
+        try:
+            kubernetes_forms.resource(f"{answers.gpu_type}=1")
+        except ValueError:
+            raise click.UsageError(f"--gpu_type {answers.gpu_type!r} is no resource's name, as amd.com/gpu") from None
     if answers.time_limit and (time_limit_s(answers.time_limit) or 0) <= (least_s := shortest_limit_s(RunConfig())):
         raise click.UsageError(
             f"--time_limit {answers.time_limit!r} is not a time of more than {least_s / 60:g} minutes: write "

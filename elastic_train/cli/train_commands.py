@@ -194,7 +194,7 @@ def _inherited_from(resume: Location | None) -> Location | None:
 @click.argument("config", type=CONFIG, required=False)
 @_RUN_DIR
 @_RESUME
-@click.option("--print", "only_print", is_flag=True, help="Print the job's script, and submit nothing.")
+@click.option("--print", "only_print", is_flag=True, help="Print the job's script and its notes, and submit nothing.")
 def _submit(
     config: Path | None, run_dir: Path | None, resume: Location | None, only_print: bool, **flags: str | None
 ) -> int:
@@ -215,6 +215,8 @@ def _submit(
             loaded.config, name=name, run_dir=run_dir, resume=resume, overriding=overriding
         )
         click.echo(script, nl=False)
+        for line in note_lines(loaded.notes):
+            click.echo(line, err=True)
         return 0
     ignore_write_errors()
     left_open = keys_left_open(loaded, resumes=resume is not None)

@@ -52,7 +52,7 @@ _FIGURES: Mapping[str, tuple[str, Callable[[ReplicaView], float | None]]] = {
     "learning_rate": ("Learning rate at the replica's last logged step", lambda view: view.lr),
     "memory_bytes": ("Peak memory of the replica's logging rank", lambda view: view.memory_bytes),
     "waiting": ("1 while the replica waits for something external", lambda view: float(bool(view.waits))),
-    "tokens_per_second": ("The same as replica_tps", lambda view: view.tps),
+    "tokens_per_second": ("Tokens per second of one device, the same as replica_tps", lambda view: view.tps),
 }
 """The metrics of each replica."""
 

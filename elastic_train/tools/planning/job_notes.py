@@ -89,9 +89,9 @@ def gpu_memory_notes(config: RunConfig) -> Iterator[str]:
     if not fits_its_gpus(config):
         needed, has_gb = memory_of(config).on_device, _gpu_gb(config)
         yield (
-            f"{WARNING}each GPU needs about {size_text(needed)}, which is too much for one of {has_gb} GB: unless "
-            f"yours have {size_text(math.ceil(needed / _USABLE_SHARE))}, give a replica more GPUs, or "
-            "lower its activations by recomputation or tensor parallelism (docs/tuning.md)"
+            f"{WARNING}each GPU needs about {size_text(needed)}, which is too much for one of {has_gb} GB, as "
+            f"a tenth must stay free: unless yours have {size_text(math.ceil(needed / _USABLE_SHARE))}, give a "
+            "replica more GPUs, or lower its activations by recomputation or tensor parallelism (docs/tuning.md)"
         )
 
 

@@ -134,6 +134,8 @@ def test_numbers_that_contradict_each_other_are_named(call, flags):
         ("kubernetes --image i --volume /runs", "CLAIM:/PATH"),
         ("kubernetes --image i --volume runs", "CLAIM:/PATH"),
         ("kubernetes --image i --namespace My_Runs", "--namespace 'My_Runs'"),
+        ("kubernetes --image i --gpu_type H100", "--gpu_type 'H100'"),
+        ("skypilot --gpu_type H100:8", "--gpu_type 'H100:8'"),
     ],
 )
 def test_a_refusal_names_flags_and_no_keys(call, flags, expected):
@@ -259,6 +261,18 @@ def test_a_replica_gets_the_nodes_and_the_recomputation_that_its_model_needs(ini
     assert config.activation_checkpoint.mode == mode
     assert ("recomputes all activations" in out, ", so a replica " in out) == (mode == "full", True)
     assert not warnings(out)
+
+
+@pytest.mark.parametrize(("flags", "warns"), [("", True), ("--store s3://bucket/run", False)])
+def test_checkpoints_on_a_clouds_own_disks_are_a_warning(init, flags, warns):
+    assert any("give --store" in line for line in warnings(init(f"skypilot --size 8B {flags}")[1])) is warns
+
+
+@pytest.mark.parametrize(("hosts", "spares"), [("a,b,c", 0), ("n[1-8]", 6)])
+def test_several_idle_hosts_are_noted(init, hosts, spares):
+    lines = [line for line in init(f"ssh --size 8B --hosts {hosts}")[1].splitlines() if "are spares" in line]
+
+    assert [line.split()[1] for line in lines] == [str(spares)] * bool(spares)
 
 
 @pytest.mark.parametrize(("steps", "warns"), [(2, False), (10_000, True)])

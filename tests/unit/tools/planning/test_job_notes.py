@@ -160,3 +160,10 @@ def test_manifests_the_dry_run_and_the_doctor_show_the_warning(call):
     assert call("run", PODS, "--dry_run", *flags)[1].splitlines()[-1].startswith(warning)
     finding = next(judge_scheduler(config_of(PODS, {"training.dataset": flags[1]})))
     assert f"{finding.level}: {finding.text}".startswith(warning)
+
+
+def test_a_printed_job_has_its_warnings_beside_it(call):
+    code, script, err = call("submit", TINY, "--print", "--scheduler.kind", "slurm", "--scheduler.slurm.mem", "10M")
+
+    assert (code, "warning" in script) == (0, False), err
+    assert "warning: scheduler.slurm.mem gives a host" in err
