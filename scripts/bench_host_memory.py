@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import tempfile
+import time
 from pathlib import Path
 from typing import NamedTuple
 
@@ -15,10 +16,13 @@ from elastic_train.config.model.schema import shape_of
 from elastic_train.tools.planning.memory import memory_of
 from scripts.faults.faulted_run import make_target
 from scripts.testbed.command_line import CONTEXT, FLAGS, JSON, PASSED, main
-from scripts.testbed.launched_run import LaunchedRun
+from scripts.testbed.launched_run import LaunchedRun, process_of_rank
 
 _CONFIG = "llama3_tiny.toml"
-_LAYERS = (2, 20)
+_LAYERS = (4, 12)
+"""Both models fill the buffers of a sync, whose size is fixed."""
+_RANKS = 2
+_POLL_S = 0.1
 _ON_A_GPU = 16
 """Bytes for each parameter that a rank without a GPU has on its host too: weight, gradient and two moments."""
 _END_S = 600
@@ -27,7 +31,8 @@ _RUN = {
     "orchestrator.replicas": 1,
     "lighthouse.min_replicas": 1,
     "recovery.standby": "false",
-    "model.dim": 512,
+    "orchestrator.procs_per_replica": _RANKS,
+    "model.dim": 1024,
     "training.local_batch_size": 1,
     "training.seq_len": 16,
     "diloco.sync_every": 1,
@@ -40,6 +45,7 @@ _RUN = {
 
 class _Peak(NamedTuple):
     parameters: int
+    before_checkpoint: int
     measured: int
     planned: int
     outlasts: bool
@@ -47,15 +53,16 @@ class _Peak(NamedTuple):
 
 
 @click.command(context_settings=CONTEXT)
-@click.option("--step_s", default=15.0, show_default=True, help="Seconds in which the larger checkpoint is written.")
+@click.option("--step_s", default=20.0, show_default=True, help="Seconds in which the larger checkpoint is written.")
 @JSON
 @FLAGS
 def bench_host_memory(step_s: float, as_json: bool, flags: tuple[str, ...]) -> int:
-    """A replica trains a small and a larger model on the CPU, and writes a checkpoint on the way. The difference of
-    their ranks' peak resident memory, over that of their parameters, leaves Python and the libraries out. The 16 bytes
-    that a GPU would hold are subtracted. All figures are bytes for each parameter:
+    """A replica of two ranks trains a small and a larger model on the CPU, and writes checkpoints on the way and at
+    the end. The difference of the ranks' peak resident memory, over that of the parameters, leaves Python and the
+    libraries out. The 16 bytes that a GPU would hold are subtracted. All figures are bytes for each parameter:
 
     \b
+    training       the peak before the first checkpoint
     fast_storage   the checkpoint is written within one interval between syncs
     slow_storage   the syncs follow each other at once, so the write outlasts them
     planned        the most that the dry run expects
@@ -73,6 +80,7 @@ def bench_host_memory(step_s: float, as_json: bool, flags: tuple[str, ...]) -> i
             raise click.ClickException(f"the write did not take the time that {name} needs: try another --step_s")
         parameters = large.parameters - small.parameters
         figures[name] = round((large.measured - small.measured) / parameters - _ON_A_GPU, 1)
+        figures["training"] = round((large.before_checkpoint - small.before_checkpoint) / parameters - _ON_A_GPU, 1)
         figures["planned"] = round((large.planned - small.planned) / parameters, 1)
     click.echo(json.dumps(figures, indent=None if as_json else 2))
     return PASSED
@@ -85,18 +93,37 @@ def _peak(layers: int, flags: tuple[str, ...]) -> _Peak:
         tempfile.TemporaryDirectory(prefix="bench_host_memory-") as folder,
         LaunchedRun(_CONFIG, Path(folder) / "run", [*words, *flags]) as run,
     ):
+        run.wait_for_event("sync_committed", _END_S)
+        measured = _peaks_at_exit(
+            [process.pid for rank in range(_RANKS) if (process := process_of_rank(run.events(), 0, rank))]
+        )
         if run.wait(_END_S):
             raise click.ClickException(f"a run has failed:\n{run.tail()}")
-        # On a CPU this metric is the process's peak so far.
-        measured = max(record["memory_bytes"] for record in run.metrics())
+        # On a CPU this metric is the peak so far of the rank that logs, and the shards are equal.
+        before_checkpoint = _RANKS * run.metrics()[_SAVED_AT - 1]["memory_bytes"]
         events = [event["event"] for event in run.events() if event["event"] in ("sync_committed", "checkpoint_saved")]
     plan = memory_of(config, accelerated=False)
     return _Peak(
         total(shape_of(config.model)),
+        before_checkpoint,
         measured,
-        plan.on_host + plan.spare,
+        _RANKS * (plan.on_host + plan.spare),
         events.index("checkpoint_saved") >= _SAVED_AT + 2,
     )
+
+
+def _peaks_at_exit(pids: list[int]) -> int:
+    """Return the sum of the processes' peak resident bytes. Linux keeps each peak, but only until its process ends."""
+    peaks, living = dict.fromkeys(pids, 0), set(pids)
+    while living:
+        for pid in list(living):
+            try:
+                status = Path(f"/proc/{pid}/status").read_text(encoding="utf-8")
+                peaks[pid] = int(status.partition("VmHWM:")[2].split()[0]) << 10
+            except (OSError, IndexError):
+                living.remove(pid)
+        time.sleep(_POLL_S)
+    return sum(peaks.values())
 
 
 if __name__ == "__main__":
