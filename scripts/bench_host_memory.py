@@ -6,6 +6,7 @@ import json
 import os
 import tempfile
 import time
+from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
@@ -17,6 +18,7 @@ from elastic_train.tools.planning.memory import memory_of
 from scripts.faults.faulted_run import make_target
 from scripts.testbed.command_line import CONTEXT, FLAGS, JSON, PASSED, main
 from scripts.testbed.launched_run import LaunchedRun, process_of_rank
+from scripts.testbed.stalling_disk import stalling_disk
 
 _CONFIG = "llama3_tiny.toml"
 _LAYERS = (4, 12)
@@ -48,12 +50,10 @@ class _Peak(NamedTuple):
     before_checkpoint: int
     measured: int
     planned: int
-    outlasts: bool
-    """Whether the write was still running at the second sync after its own."""
 
 
 @click.command(context_settings=CONTEXT)
-@click.option("--step_s", default=20.0, show_default=True, help="Seconds in which the larger checkpoint is written.")
+@click.option("--step_s", default=27.0, show_default=True, help="Seconds in which the larger checkpoint is written.")
 @JSON
 @FLAGS
 def bench_host_memory(step_s: float, as_json: bool, flags: tuple[str, ...]) -> int:
@@ -64,7 +64,7 @@ def bench_host_memory(step_s: float, as_json: bool, flags: tuple[str, ...]) -> i
     \b
     training       the peak before the first checkpoint
     fast_storage   the checkpoint is written within one interval between syncs
-    slow_storage   the syncs follow each other at once, so the write outlasts them
+    slow_storage   the disk stalls for two intervals; this needs root
     planned        the most that the dry run expects
 
     FLAGS are further flags of `elastic-train run`. With --json the figures are on one line.
@@ -72,12 +72,11 @@ def bench_host_memory(step_s: float, as_json: bool, flags: tuple[str, ...]) -> i
     # glibc would keep freed gradients and activations in its heap, which on a GPU are not on the host at all.
     os.environ |= {"MALLOC_MMAP_THRESHOLD_": "65536", "OMP_NUM_THREADS": "1"}
     figures = {}
-    for name, interval_s in (("fast_storage", step_s), ("slow_storage", 0)):
+    for name, stalls in (("slow_storage", True), ("fast_storage", False)):
         small, large = (
-            _peak(layers, ("--debug.min_step_s", str(interval_s * layers / max(_LAYERS)), *flags)) for layers in _LAYERS
+            _peak(layers, ("--debug.min_step_s", str(0 if stalls else step_s * layers / max(_LAYERS)), *flags), stalls)
+            for layers in _LAYERS
         )
-        if large.outlasts != (interval_s == 0):
-            raise click.ClickException(f"the write did not take the time that {name} needs: try another --step_s")
         parameters = large.parameters - small.parameters
         figures[name] = round((large.measured - small.measured) / parameters - _ON_A_GPU, 1)
         figures["training"] = round((large.before_checkpoint - small.before_checkpoint) / parameters - _ON_A_GPU, 1)
@@ -86,30 +85,33 @@ def bench_host_memory(step_s: float, as_json: bool, flags: tuple[str, ...]) -> i
     return PASSED
 
 
-def _peak(layers: int, flags: tuple[str, ...]) -> _Peak:
+def _peak(layers: int, flags: tuple[str, ...], stalls: bool) -> _Peak:
     words = [word for key, value in (_RUN | {"model.n_layers": layers}).items() for word in (f"--{key}", str(value))]
     config = make_target(_CONFIG, [*words, *flags]).resolved
-    with (
-        tempfile.TemporaryDirectory(prefix="bench_host_memory-") as folder,
-        LaunchedRun(_CONFIG, Path(folder) / "run", [*words, *flags]) as run,
-    ):
-        run.wait_for_event("sync_committed", _END_S)
-        measured = _peaks_at_exit(
-            [process.pid for rank in range(_RANKS) if (process := process_of_rank(run.events(), 0, rank))]
-        )
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench_host_memory-")))
+        disk = stack.enter_context(stalling_disk(folder)) if stalls else None
+        words += ["--checkpoint.folder", str(disk.path / "checkpoints")] if disk else []
+        run = stack.enter_context(LaunchedRun(_CONFIG, folder / "run", [*words, *flags]))
+        _await_sync(run, 1)
+        pids = [process.pid for rank in range(_RANKS) if (process := process_of_rank(run.events(), 0, rank))]
+        if disk:
+            with disk.stalled():
+                _await_sync(run, _SAVED_AT + 2)
+        measured = _peaks_at_exit(pids)
         if run.wait(_END_S):
             raise click.ClickException(f"a run has failed:\n{run.tail()}")
         # On a CPU this metric is the peak so far of the rank that logs, and the shards are equal.
         before_checkpoint = _RANKS * run.metrics()[_SAVED_AT - 1]["memory_bytes"]
         events = [event["event"] for event in run.events() if event["event"] in ("sync_committed", "checkpoint_saved")]
+    if not stalls and events.index("checkpoint_saved") > _SAVED_AT:
+        raise click.ClickException("the write took longer than an interval: raise --step_s")
     plan = memory_of(config, accelerated=False)
-    return _Peak(
-        total(shape_of(config.model)),
-        before_checkpoint,
-        measured,
-        _RANKS * (plan.on_host + plan.spare),
-        events.index("checkpoint_saved") >= _SAVED_AT + 2,
-    )
+    return _Peak(total(shape_of(config.model)), before_checkpoint, measured, _RANKS * (plan.on_host + plan.spare))
+
+
+def _await_sync(run: LaunchedRun, outer_step: int) -> None:
+    run.wait_for_event("sync_committed", _END_S, lambda event: event["outer_step"] >= outer_step)
 
 
 def _peaks_at_exit(pids: list[int]) -> int:

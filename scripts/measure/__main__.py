@@ -25,7 +25,7 @@ def measure(names: tuple[str, ...], check: bool, quote: bool) -> int:
     """Repeat every published figure, or those of the named benchmarks. Write the results with their hardware to
     docs/measurements.json, whose keys are the names, and into README.md and docs/measurements.md.
 
-    Nothing else should use the machine meanwhile. It needs 20 GB of memory, and for the soak's stalled disk root and
+    Nothing else should use the machine meanwhile. It needs 20 GB of memory, and for stalled disks root and
     bindfs. Each result is stored at once, and a benchmark that fails does not stop the others.
 
     Exit code 0: done; 1: a benchmark failed, or a page is out of date; 2: wrong use; 130: interrupted.
