@@ -283,11 +283,11 @@ def _device(figures: Figures) -> str:
         f"**GPU memory.** Of what the dry run estimates for tensors, torch's allocator reserves at most {peaks}.",
         f"**The compile cache.** The first start compiles {first['kernels_compiled']} kernels. A new process that gets "
         f"its cache compiles {restarted['kernels_compiled']}.",
-        f"**Host memory** (`host_memory`, in real runs of two ranks on the CPU). DiLoCo takes {memory['training']:.1f} "
-        f"bytes per parameter, and {memory['fast_storage']:.1f} at the peak, with checkpoints. The difference is the "
-        "weights of queries, keys and values, which torchtitan rearranges for a checkpoint; a CPU run also has the "
-        f"GPU's copies of them. If a write outlasts two intervals between syncs, the peak is "
-        f"{memory['slow_storage']:.1f}. The dry run plans for {memory['planned']:.0f}.",
+        "**Host memory** (`host_memory`, in real runs of two ranks on the CPU). With DiLoCo the peak is "
+        f"{memory['training']:.1f} bytes per parameter before the first checkpoint, and {memory['fast_storage']:.1f} "
+        f"with checkpoints. If the disk stalls for two intervals between syncs, it is {memory['slow_storage']:.1f}, "
+        f"where the dry run plans for {memory['planned']:.0f}. Each figure is the difference between two models' "
+        "peaks, in which 55 MB make half a byte.",
     )
     return f"{table(header, rows)}\n\n{notes}"
 
