@@ -104,8 +104,11 @@ def _peak(layers: int, flags: tuple[str, ...], stalls: bool) -> _Peak:
         # On a CPU this metric is the peak so far of the rank that logs, and the shards are equal.
         before_checkpoint = _RANKS * run.metrics()[_SAVED_AT - 1]["memory_bytes"]
         events = [event["event"] for event in run.events() if event["event"] in ("sync_committed", "checkpoint_saved")]
-    if not stalls and events.index("checkpoint_saved") > _SAVED_AT:
-        raise click.ClickException("the write took longer than an interval: raise --step_s")
+    if len(pids) != _RANKS or events.count("checkpoint_saved") != 2:
+        raise click.ClickException("a run has not logged all its ranks, or has given up a checkpoint")
+    syncs_meanwhile = events.index("checkpoint_saved") - _SAVED_AT
+    if syncs_meanwhile < 2 if stalls else syncs_meanwhile > 0:
+        raise click.ClickException(f"the write has lasted for {syncs_meanwhile} syncs: on a slow disk, raise --step_s")
     plan = memory_of(config, accelerated=False)
     return _Peak(total(shape_of(config.model)), before_checkpoint, measured, _RANKS * (plan.on_host + plan.spare))
 

@@ -52,8 +52,8 @@ from elastic_train.replica.weights.initial import find_initial_weights
 from elastic_train.storage.store_path import is_url, parse_url
 from elastic_train.tools.planning.averaging import advice, failure_text
 from elastic_train.tools.planning.input_notes import epochs_notes
-from elastic_train.tools.planning.job_notes import HostNeeds, fits_its_gpus, host_needs
-from elastic_train.tools.planning.memory import memory_of, needed_on_host
+from elastic_train.tools.planning.job_notes import HostNeeds, fits_its_gpus, host_needs, least_gpu_bytes
+from elastic_train.tools.planning.memory import needed_on_host
 from elastic_train.tools.planning.plan import counted
 
 _LARGE_DIM = 1024
@@ -61,6 +61,7 @@ _LARGE_DIM = 1024
 _LONGEST_ON_CPU, _LONGEST_ON_GPU = 1024, 8192
 """Of a sequence, unless the user names its length."""
 _NODES_OF_A_REPLICA = (1, 2, 4, 8, 16, 32)
+_RECOMPUTES = Entry("activation_checkpoint.mode", "full", "Slower steps, which need less GPU memory.")
 _EPOCHS = 2
 """Of a trained model, as in Tulu 3 (arXiv 2411.15124). With more, a model tends to memorize small data."""
 
@@ -164,30 +165,32 @@ def _with_seq_len(answers: InitAnswers, model: _Model) -> InitAnswers:
 
 
 def _fitted_to_gpus(answers: InitAnswers, model: _Model) -> tuple[InitAnswers, _Model]:
-    """Return the smallest replica in which a model fits the GPUs' memory, if need be with full recomputation.
-
-    A size that the user has chosen stays. If nothing fits, nothing changes, and ``cluster_notes`` warns.
-    """
+    """Return the answers and the model with what it takes to fit the GPUs' memory, and a note on that."""
     gpus = _layout(answers, model).gpus
     if not gpus or not model.is_large or fits_its_gpus(config := _config_of(_entries(answers, model), model)):
         return answers, model
+    larger, fitted = _smallest_fit(answers, model, gpus)
+    changes = {f"has {larger.gpus} GPUs": f"give --gpus {gpus}"} if larger != answers else {}
+    changes |= {"recomputes all activations": f"delete {_RECOMPUTES.key}"} if fitted != model else {}
+    note = (
+        f"on {counted(gpus, 'GPU')}, {model_title(model.settings)} would need {size_text(least_gpu_bytes(config))} for "
+        f"each, so a replica {' and '.join(changes)}: if your GPUs have that much, {' and '.join(changes.values())}"
+    )
+    return larger, fitted._replace(notes=[*model.notes, note])
+
+
+def _smallest_fit(answers: InitAnswers, model: _Model, gpus: int) -> tuple[InitAnswers, _Model]:
+    """Try full recomputation before more nodes. A replica keeps a size that the user has chosen."""
+    recomputing = model._replace(entries=[*model.entries, _RECOMPUTES])
     may_grow = answers.gpus is None and answers.scheduler not in ("local", "ssh")
-    recomputes = Entry("activation_checkpoint.mode", "full", "Slower steps, so that the model fits its GPUs.")
-    for nodes, entries in product(_NODES_OF_A_REPLICA if may_grow else (1,), ([], [recomputes])):
+    for nodes, fitted in product(_NODES_OF_A_REPLICA if may_grow else (1,), (model, recomputing)):
         larger = replace(answers, gpus=nodes * gpus) if nodes > 1 else answers
-        fitted = model._replace(entries=[*model.entries, *entries])
         # The given numbers may not allow such replicas.
         with suppress(ConfigError):
             if fits_its_gpus(_config_of(_entries(larger, fitted), fitted)):
-                changes = {f"has {larger.gpus} GPUs": f"give --gpus {gpus}"} if nodes > 1 else {}
-                changes |= {"recomputes all activations": f"delete {recomputes.key}"} if entries else {}
-                note = (
-                    f"{model_title(model.settings)} would need {size_text(memory_of(config).on_device)} on each of "
-                    f"{counted(gpus, 'GPU')}, so a replica {' and '.join(changes)}: if your GPUs have that much, "
-                    f"{' and '.join(changes.values())}"
-                )
-                return larger, fitted._replace(notes=[*model.notes, note])
-    return answers, model
+                return larger, fitted
+    # `cluster_notes` warns, but the user's GPUs may be larger than the config tells.
+    return answers, recomputing
 
 
 def _with_length(answers: InitAnswers, model: _Model) -> tuple[InitAnswers, list[str]]:

@@ -214,9 +214,9 @@ def _submit(
         script = controller_job.describe(
             loaded.config, name=name, run_dir=run_dir, resume=resume, overriding=overriding
         )
-        click.echo(script, nl=False)
         for line in note_lines(loaded.notes):
             click.echo(line, err=True)
+        click.echo(script, nl=False)
         return 0
     ignore_write_errors()
     left_open = keys_left_open(loaded, resumes=resume is not None)

@@ -283,11 +283,11 @@ def _device(figures: Figures) -> str:
         f"**GPU memory.** Of what the dry run estimates for tensors, torch's allocator reserves at most {peaks}.",
         f"**The compile cache.** The first start compiles {first['kernels_compiled']} kernels. A new process that gets "
         f"its cache compiles {restarted['kernels_compiled']}.",
-        "**Host memory** (`host_memory`, in real runs of two ranks on the CPU). With DiLoCo the peak is "
-        f"{memory['training']:.1f} bytes per parameter before the first checkpoint, and {memory['fast_storage']:.1f} "
-        f"with checkpoints. If the disk stalls for two intervals between syncs, it is {memory['slow_storage']:.1f}, "
-        f"where the dry run plans for {memory['planned']:.0f}. Each figure is the difference between two models' "
-        "peaks, in which 55 MB make half a byte.",
+        "**Host memory** (`host_memory`, in real runs of two ranks on the CPU, without the 16 bytes that a GPU would "
+        f"hold). With DiLoCo the peak is {memory['fast_storage']:.0f} bytes per parameter, checkpoints included. If "
+        f"the disk stalls for two intervals between syncs, it is {memory['slow_storage']:.0f}. The dry run plans for "
+        f"{memory['planned']:.0f}, as it leaves out [a checkpoint's small copies](tuning.md#host-memory). Each figure "
+        "is the difference between two models' peaks, and too rough for decimals.",
     )
     return f"{table(header, rows)}\n\n{notes}"
 

@@ -211,9 +211,11 @@ class KubernetesTestbed:
         """
         amounts = {"cpu": "96", "memory": "2000Gi", "nvidia.com/gpu": "8", "pods": "110"}
         status = {"capacity": amounts, "allocatable": amounts, "conditions": [{"type": "Ready", "status": "True"}]}
+        # Kubernetes remembers a deleted node's last sign of life by its name, and would find its namesake silent.
+        prefix = f"g{os.urandom(3).hex()}"
         nodes = [
             {"apiVersion": "v1", "kind": "Node", "metadata": {"name": name, "labels": labels}, "status": status}
-            for name in (f"g{number}" for number in range(1, count + 1))
+            for name in (f"{prefix}-{number}" for number in range(1, count + 1))
             for labels in [{"kubernetes.io/hostname": name, "testbed": "gpu"}]
         ]
         self.kubectl("create", "--filename=-", text=json.dumps({"apiVersion": "v1", "kind": "List", "items": nodes}))

@@ -102,14 +102,16 @@ class HostCopies:
         No rank may have begun to. Its neighbours would count its copy twice, and give up a checkpoint that fits.
         """
         if (loan := self._loan) is not None:
-            size = sum(placeholder.flat.nbytes for placeholder in self._placeholders.values())
-            self._had_room = usable_memory().available >= self._host_ranks * (size + loan.spare_bytes + _RESERVE_BYTES)
+            of_each = self._placeholder_bytes() + loan.spare_bytes + _RESERVE_BYTES
+            self._had_room = usable_memory().available >= self._host_ranks * of_each
 
     def prepare(self, on_progress: Callable[[], None]) -> None:
         """In the writer's thread, do now what a recall at the next commit would make the trainer wait for."""
         with self._lock:
-            if self._trains_on and self._loan is not None and self._loan.is_short and self._had_room:
-                self._fill_placeholders(on_progress)
+            is_due = self._trains_on and self._loan is not None and self._loan.is_short
+            # Without room, the write may still end before that commit.
+            if is_due and self._fill_placeholders(on_progress):
+                self._end_loan()
 
     def read(self, tensor: torch.Tensor) -> torch.Tensor:
         """Return the numbers of a plain tensor of the state, in memory that will not change. For any thread.
@@ -140,21 +142,33 @@ class HostCopies:
 
     def _on_recall(self, on_progress: Callable[[], None]) -> None:
         with self._lock:
-            if self._placeholders and not self._had_room:
-                self._failure = _NO_ROOM
-            self._fill_placeholders(on_progress)
+            if self._placeholders and not self._fill_placeholders(on_progress):
+                self._failure = self._failure or _NO_ROOM
+            self._end_loan()
 
-    def _fill_placeholders(self, on_progress: Callable[[], None]) -> None:
-        """Fill all of them, also those that were read: after an outage of a store the file begins anew."""
+    def _fill_placeholders(self, on_progress: Callable[[], None]) -> bool:
+        """Fill all of them, also those that were read: after an outage of a store the file begins anew.
+
+        Returns:
+            False if the host has no room, or the snapshot is damaged.
+        """
         self._check_snapshot()
-        for placeholder in () if self._failure else self._placeholders.values():
-            # The room may be gone since the write began: another replica on this host may have started.
-            if usable_memory().available < self._host_ranks * (placeholder.flat.nbytes + _RESERVE_BYTES):
-                self._failure = _NO_ROOM
-                break
+        if self._failure or not self._had_room:
+            return False
+        remaining = self._placeholder_bytes()
+        for placeholder in self._placeholders.values():
+            # The room may be gone since the write began: another replica on this host may have started. The other
+            # ranks may be copying too, and may have copied any part.
+            needed = max(remaining, self._host_ranks * placeholder.flat.nbytes)
+            if usable_memory().available < needed + self._host_ranks * _RESERVE_BYTES:
+                return False
             placeholder.flat.copy_(self._in_snapshot(placeholder))
+            remaining -= placeholder.flat.nbytes
             on_progress()
-        self._end_loan()
+        return True
+
+    def _placeholder_bytes(self) -> int:
+        return sum(placeholder.flat.nbytes for placeholder in self._placeholders.values())
 
     def _check_snapshot(self) -> None:
         """A rank that has stopped writes what it has: it may be the last with that commit, and no retry would help."""

@@ -79,9 +79,14 @@ def job_notes(config: RunConfig) -> Iterator[str]:
         )
 
 
+def least_gpu_bytes(config: RunConfig) -> int:
+    """Return the memory of the smallest GPU that a rank fits."""
+    return math.ceil(memory_of(config).on_device / _USABLE_SHARE)
+
+
 def fits_its_gpus(config: RunConfig) -> bool:
     """Return whether a rank fits the GPU that the config names, or else a usual one."""
-    return memory_of(config).on_device <= _USABLE_SHARE * _gpu_gb(config) * 1e9
+    return least_gpu_bytes(config) <= _gpu_gb(config) * 1e9
 
 
 def gpu_memory_notes(config: RunConfig) -> Iterator[str]:
@@ -90,7 +95,7 @@ def gpu_memory_notes(config: RunConfig) -> Iterator[str]:
         needed, has_gb = memory_of(config).on_device, _gpu_gb(config)
         yield (
             f"{WARNING}each GPU needs about {size_text(needed)}, which is too much for one of {has_gb} GB, as "
-            f"a tenth must stay free: unless yours have {size_text(math.ceil(needed / _USABLE_SHARE))}, give a "
+            f"a tenth must stay free: unless yours have {size_text(least_gpu_bytes(config))}, give a "
             "replica more GPUs, or lower its activations by recomputation or tensor parallelism (docs/tuning.md)"
         )
 

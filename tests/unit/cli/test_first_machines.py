@@ -263,6 +263,14 @@ def test_a_replica_gets_the_nodes_and_the_recomputation_that_its_model_needs(ini
     assert not warnings(out)
 
 
+@pytest.mark.parametrize(("flags", "gpus"), [("70B --gpus 16", 16), ("405B", 8)])
+def test_a_model_that_fits_no_usual_gpu_recomputes_for_the_sake_of_larger_ones(init, flags, gpus):
+    config, out = init(f"slurm --size {flags}")
+
+    assert (config.orchestrator.procs_per_replica, config.activation_checkpoint.mode) == (gpus, "full")
+    assert any("too much for one of 80 GB" in line for line in warnings(out))
+
+
 @pytest.mark.parametrize(("flags", "warns"), [("", True), ("--store s3://bucket/run", False)])
 def test_checkpoints_on_a_clouds_own_disks_are_a_warning(init, flags, warns):
     assert any("give --store" in line for line in warnings(init(f"skypilot --size 8B {flags}")[1])) is warns

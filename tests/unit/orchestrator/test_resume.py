@@ -89,10 +89,11 @@ def make_run(tmp_path, config):
 
 @pytest.fixture
 def call(capsys):
-    def call(*words):
+    def call(*words, with_stderr=True):
         with pytest.raises(SystemExit) as ended:
             cli.main([str(word) for word in words])
-        return ended.value.code, "".join(capsys.readouterr())
+        out, err = capsys.readouterr()
+        return ended.value.code, out + err if with_stderr else out
 
     return call
 
@@ -194,7 +195,9 @@ def test_a_resume_with_a_stored_config_keeps_the_name_of_its_run(make_run, call,
     own = shutil.copy(file, file.with_name("config.toml"))
 
     for given, name in [(second / "config.toml", "story"), (file, "mine"), (own, "config")]:
-        code, script = call("submit", given, "--print", "--scheduler.kind", "slurm", "--resume", at(first, 10))
+        code, script = call(
+            "submit", given, "--print", "--scheduler.kind", "slurm", "--resume", at(first, 10), with_stderr=False
+        )
         assert (code, f"/{name}.toml" in script.splitlines()[-1]) == (0, True), script
 
 
@@ -391,7 +394,7 @@ def test_submit_names_the_checkpoint_by_its_folder(make_run, call):
     run = make_run("run", [10, 20])
     words = ("submit", "--print", "--scheduler.kind", "slurm", "--resume", run, "--checkpoint.load_step")
 
-    code, script = call(*words, 10)
+    code, script = call(*words, 10, with_stderr=False)
 
     assert code == 0, script
     *_, config_file, _, _, flag, resume = shlex.split(script.splitlines()[-1])

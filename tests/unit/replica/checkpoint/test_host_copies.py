@@ -22,6 +22,8 @@ from tests.support.replica_groups import Alone, group_of_one
 COPY_BYTES = 16 * NUMEL + 2 * 4
 """Weights, outer momentum and two moments; and the counts of steps of two tensors."""
 SPARE_BYTES = 8 * NUMEL
+RESERVE_BYTES = 256 << 20
+ENOUGH_FOR_8 = 8 * (COPY_BYTES + SPARE_BYTES + RESERVE_BYTES)
 
 
 class SlowCopies(HostCopies):
@@ -135,13 +137,12 @@ def test_a_single_snapshot_is_copied_before_the_storage_is_asked(tmp_path):
 @pytest.fixture
 def room(monkeypatch):
     room = SimpleNamespace(available=0)
-    monkeypatch.setattr(host_copies, "_RESERVE_BYTES", 0)
     monkeypatch.setattr(host_copies, "usable_memory", lambda: room)
     return room
 
 
 def test_a_copy_that_fits_is_made_although_the_hosts_other_ranks_have_made_theirs(tmp_path, room):
-    room.available = 8 * (COPY_BYTES + SPARE_BYTES)
+    room.available = ENOUGH_FOR_8
     rank = Rank(tmp_path, host_ranks=8)
     rank.commit()
 
@@ -151,7 +152,9 @@ def test_a_copy_that_fits_is_made_although_the_hosts_other_ranks_have_made_their
     rank.finish()
 
 
-@pytest.mark.parametrize(("at_the_start", "at_the_recall"), [(8 * (COPY_BYTES + SPARE_BYTES) - 1,) * 2, (1 << 30, 7)])
+@pytest.mark.parametrize(
+    ("at_the_start", "at_the_recall"), [(ENOUGH_FOR_8 - 1,) * 2, (ENOUGH_FOR_8, 8 * RESERVE_BYTES + COPY_BYTES - 1)]
+)
 def test_a_checkpoint_is_given_up_rather_than_exhaust_the_hosts_memory(tmp_path, room, at_the_start, at_the_recall):
     room.available = at_the_start
     rank = Rank(tmp_path, host_ranks=8)
@@ -168,7 +171,7 @@ def test_a_checkpoint_is_given_up_rather_than_exhaust_the_hosts_memory(tmp_path,
 
 
 def test_the_copying_ends_before_the_hosts_ranks_together_take_the_last_memory(tmp_path, room):
-    room.available = 1 << 30
+    room.available = ENOUGH_FOR_8
     rank = Rank(tmp_path, host_ranks=8)
     flats = iter([placeholder.flat for placeholder in rank.copies._placeholders.values()])
 
@@ -176,10 +179,10 @@ def test_the_copying_ends_before_the_hosts_ranks_together_take_the_last_memory(t
         room.available -= 8 * next(flats).nbytes
 
     # Enough for each rank alone.
-    room.available = 4 * COPY_BYTES
+    room.available = 8 * RESERVE_BYTES + 4 * COPY_BYTES
     rank.copies._on_recall(on_copied)
 
-    assert 0 <= room.available < 4 * COPY_BYTES
+    assert 0 <= room.available - 8 * RESERVE_BYTES < 4 * COPY_BYTES
     with pytest.raises(NotWritten, match="no room for a copy"):
         rank.finish()
 
@@ -199,7 +202,7 @@ def test_a_spare_that_is_allocated_already_needs_no_further_room(tmp_path):
 def test_without_room_for_its_copy_a_single_snapshot_is_written_in_place_until_the_next_commit(
     tmp_path, room, ends_in_time
 ):
-    room.available = COPY_BYTES - 1
+    room.available = RESERVE_BYTES + COPY_BYTES - 1
     rank = Rank(tmp_path, snapshots=1)
     assert rank.copies.copied
 
