@@ -128,7 +128,7 @@ class Loan:
 
     def __init__(
         self,
-        published: Callable[[], Snapshot],
+        snapshot: runtime.Future[Snapshot],
         moments: Mapping[str, torch.Tensor],
         *,
         is_short: bool,
@@ -136,16 +136,24 @@ class Loan:
     ) -> None:
         """
         Args:
-            published: waits for the snapshot, which may still be being made.
+            snapshot: it may still be being made.
             moments: the live tensors that its inner section is a copy of.
             is_short: the owner will recall it at the next commit.
             spare_bytes: the host memory that the owner may yet allocate, to keep a snapshot for a slow reader.
         """
         self.is_short = is_short
         self.spare_bytes = spare_bytes
-        self.published = published
+        self._snapshot = snapshot
         self.moments = moments
         self.has_ended = False
         """The borrower sets it, and then reads the snapshot no more."""
         self.on_recall: Callable[[Callable[[], None]], None] = lambda on_progress: None
         """The owner calls it before it overwrites the snapshot. The borrower must have ended the loan on return."""
+
+    def published(self) -> Snapshot:
+        """Wait until the snapshot is made, and return it."""
+        return self._snapshot.result()
+
+    def holds(self, snapshot: Snapshot) -> bool:
+        """Return whether the borrower may still read that snapshot. Never waits."""
+        return not self.has_ended and self._snapshot.done() and self.published() is snapshot

@@ -170,7 +170,7 @@ class SnapshotPublisher:
         is_short = len(self._buffer_sets) == 1
         anchors = [fragment.committed.anchor for fragment in self._fragments if self._lacks_spare(fragment)]
         spare_bytes = sum(2 * anchor.nbytes for anchor in anchors if anchor.is_cpu)
-        loan = Loan(self._newest.result, self._moments, is_short=is_short, spare_bytes=spare_bytes)
+        loan = Loan(self._newest, self._moments, is_short=is_short, spare_bytes=spare_bytes)
         self._loans = [*(earlier for earlier in self._loans if not earlier.has_ended), loan]
         return loan
 
@@ -185,9 +185,7 @@ class SnapshotPublisher:
 
         Gigabytes take seconds to allocate and lock. In the sync, they would make this replica late for its peers.
         """
-        if not self._lacks_spare(fragment) or not self._is_published.is_set():
-            return
-        if any(self._loans_of(snapshot) for snapshot in self._serving(fragment.candidate)):
+        if self._lacks_spare(fragment) and any(map(self._loans_of, self._serving(fragment.candidate))):
             self._new_spares[fragment] = in_daemon_thread(fragment.new_state)
 
     def retire_candidate_of(self, fragment: FlatFragment) -> None:
@@ -266,7 +264,7 @@ class SnapshotPublisher:
         return snapshot in by_peers if by_peers else bool(self._loans_of(snapshot))
 
     def _loans_of(self, snapshot: Snapshot) -> list[Loan]:
-        return [loan for loan in self._loans if not loan.has_ended and loan.published() is snapshot]
+        return [loan for loan in self._loans if loan.holds(snapshot)]
 
     def _clear(self, buffer_set: _BufferSet) -> None:
         """Retire the sections that use these buffers, before they are overwritten."""

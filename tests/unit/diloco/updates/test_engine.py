@@ -13,6 +13,7 @@ import torch
 from elastic_train.config import DilocoConfig
 from elastic_train.diloco.common.peers import Peers
 from elastic_train.diloco.engine import Sync, SyncFailed, SyncKind
+from elastic_train.diloco.updates import snapshot_publisher
 from elastic_train.diloco.updates.outer_state import FlatFragment
 from elastic_train.lighthouse.members import Membership, RunChange
 from tests.support.elastic_world import (
@@ -416,12 +417,19 @@ def test_the_spare_memory_for_a_slow_checkpoint_is_allocated_while_the_replica_t
         (replica,) = run.replicas
         run.interval()
         loan = replica.engine.lend_snapshot()
-        run.interval()
-        allocated, new_state = threading.Event(), FlatFragment.new_state
+        loan.published()
+        allocated, new_state, hash_tensors = threading.Event(), FlatFragment.new_state, snapshot_publisher.hash_tensors
         monkeypatch.setattr(FlatFragment, "new_state", lambda fragment: (allocated.set(), new_state(fragment))[1])
+        # The next snapshot takes longer to hash than the interval to train, and has a loan of its own.
+        monkeypatch.setattr(snapshot_publisher, "hash_tensors", lambda each: (allocated.wait(), hash_tensors(each))[1])
+        try:
+            run.interval()
+            replica.engine.lend_snapshot()
 
-        replica.train(1.0)
+            replica.train(1.0)
 
-        assert allocated.wait(TIMEOUT_S)
+            assert allocated.wait(TIMEOUT_S)
+        finally:
+            allocated.set()
         assert run.each(Replica.sync)[0].kind is SyncKind.COMMITTED
         assert not loan.published().is_retired("outer")
