@@ -152,8 +152,10 @@ class HostCopies:
         Returns:
             False if the host has no room, or the snapshot is damaged.
         """
+        if not self._had_room:
+            return False
         self._check_snapshot()
-        if self._failure or not self._had_room:
+        if self._failure:
             return False
         remaining = self._placeholder_bytes()
         for placeholder in self._placeholders.values():

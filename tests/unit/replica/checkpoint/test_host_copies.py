@@ -170,6 +170,18 @@ def test_a_checkpoint_is_given_up_rather_than_exhaust_the_hosts_memory(tmp_path,
     assert not rank.recorded.saved
 
 
+def test_a_recall_without_room_does_not_make_the_trainer_wait_for_a_hash(tmp_path, room, monkeypatch):
+    room.available = ENOUGH_FOR_8 - 1
+    rank = Rank(tmp_path, host_ranks=8)
+    rank.commit()
+    monkeypatch.setattr(host_copies, "is_intact", lambda snapshot: pytest.fail("hashed a snapshot that is given up"))
+
+    rank.publisher.make_room([INNER, OUTER])
+
+    with pytest.raises(NotWritten, match="no room for a copy"):
+        rank.finish()
+
+
 def test_the_copying_ends_before_the_hosts_ranks_together_take_the_last_memory(tmp_path, room):
     room.available = ENOUGH_FOR_8
     rank = Rank(tmp_path, host_ranks=8)
