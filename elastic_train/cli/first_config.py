@@ -52,7 +52,13 @@ from elastic_train.replica.weights.initial import find_initial_weights
 from elastic_train.storage.store_path import is_url, parse_url
 from elastic_train.tools.planning.averaging import advice, failure_text
 from elastic_train.tools.planning.input_notes import epochs_notes
-from elastic_train.tools.planning.job_notes import HostNeeds, fits_its_gpus, host_needs, least_gpu_bytes
+from elastic_train.tools.planning.job_notes import (
+    HostNeeds,
+    fits_its_gpus,
+    gpu_memory_notes,
+    host_needs,
+    least_gpu_bytes,
+)
 from elastic_train.tools.planning.memory import needed_on_host
 from elastic_train.tools.planning.plan import counted
 
@@ -169,9 +175,13 @@ def _fitted_to_gpus(answers: InitAnswers, model: _Model) -> tuple[InitAnswers, _
     gpus = _layout(answers, model).gpus
     if not gpus or not model.is_large or fits_its_gpus(config := _config_of(_entries(answers, model), model)):
         return answers, model
-    larger, fitted = _smallest_fit(answers, model, gpus)
+    recomputes = config.activation_checkpoint.mode == _RECOMPUTES.value
+    variants = [model] if recomputes else [model, model._replace(entries=[*model.entries, _RECOMPUTES])]
+    larger, fitted = _smallest_fit(answers, variants, gpus)
     changes = {f"has {larger.gpus} GPUs": f"give --gpus {gpus}"} if larger != answers else {}
     changes |= {"recomputes all activations": f"delete {_RECOMPUTES.key}"} if fitted != model else {}
+    if not changes:
+        return answers, model
     note = (
         f"on {counted(gpus, 'GPU')}, {model_title(model.settings)} would need {size_text(least_gpu_bytes(config))} for "
         f"each, so a replica {' and '.join(changes)}: if your GPUs have that much, {' and '.join(changes.values())}"
@@ -179,18 +189,17 @@ def _fitted_to_gpus(answers: InitAnswers, model: _Model) -> tuple[InitAnswers, _
     return larger, fitted._replace(notes=[*model.notes, note])
 
 
-def _smallest_fit(answers: InitAnswers, model: _Model, gpus: int) -> tuple[InitAnswers, _Model]:
-    """Try full recomputation before more nodes. A replica keeps a size that the user has chosen."""
-    recomputing = model._replace(entries=[*model.entries, _RECOMPUTES])
+def _smallest_fit(answers: InitAnswers, variants: list[_Model], gpus: int) -> tuple[InitAnswers, _Model]:
+    """Try all variants of a model, the fastest first, before more nodes. A size that the user has chosen stays."""
     may_grow = answers.gpus is None and answers.scheduler not in ("local", "ssh")
-    for nodes, fitted in product(_NODES_OF_A_REPLICA if may_grow else (1,), (model, recomputing)):
+    for nodes, fitted in product(_NODES_OF_A_REPLICA if may_grow else (1,), variants):
         larger = replace(answers, gpus=nodes * gpus) if nodes > 1 else answers
         # The given numbers may not allow such replicas.
         with suppress(ConfigError):
             if fits_its_gpus(_config_of(_entries(larger, fitted), fitted)):
                 return larger, fitted
-    # `cluster_notes` warns, but the user's GPUs may be larger than the config tells.
-    return answers, recomputing
+    # `gpu_memory_notes` warns, but the user's GPUs may be larger than the config tells.
+    return answers, variants[-1]
 
 
 def _with_length(answers: InitAnswers, model: _Model) -> tuple[InitAnswers, list[str]]:
@@ -458,6 +467,7 @@ def _notes(answers: InitAnswers, config: RunConfig) -> Iterator[str]:
     except EnvironmentProblem as problem:
         yield str(problem)
     if accelerators.ids:
+        yield from gpu_memory_notes(config)
         return
     needed, host_memory = needed_on_host(config, accelerated=False), usable_memory()
     if needed > host_memory.total or shape_of(config.model).dim >= _LARGE_DIM:

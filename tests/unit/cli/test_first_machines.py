@@ -12,6 +12,7 @@ from elastic_train.config.keys import keys, value_of
 from elastic_train.config.scheduler.kubernetes_forms import amount
 from elastic_train.data.run_data import pin_data, readers_of
 from elastic_train.observe.messages import size
+from elastic_train.orchestrator import visible_devices
 from elastic_train.tools.planning.job_notes import job_notes
 from elastic_train.tools.planning.job_requests import requests_of
 from elastic_train.tools.planning.memory import needed_on_host
@@ -269,6 +270,17 @@ def test_a_model_that_fits_no_usual_gpu_recomputes_for_the_sake_of_larger_ones(i
 
     assert (config.orchestrator.procs_per_replica, config.activation_checkpoint.mode) == (gpus, "full")
     assert any("too much for one of 80 GB" in line for line in warnings(out))
+
+
+@pytest.mark.parametrize(("gpus", "warns"), [(2, True), (16, False)])
+def test_too_few_gpus_on_this_machine_are_a_warning_too(call, monkeypatch, gpus, warns):
+    found = visible_devices.Accelerators("CUDA_VISIBLE_DEVICES", tuple(map(str, range(gpus))))
+    monkeypatch.setattr(visible_devices, "find", lambda environ: found)
+
+    code, out, err = call("init", "--size", "8B", "--replicas", "2")
+
+    assert code == 0, err
+    assert any("too much for one of 80 GB" in line for line in warnings(out)) is warns
 
 
 @pytest.mark.parametrize(("flags", "warns"), [("", True), ("--store s3://bucket/run", False)])

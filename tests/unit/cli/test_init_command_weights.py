@@ -123,7 +123,7 @@ def test_a_model_that_no_family_has_gets_the_code_of_transformers(call):
 
 
 @pytest.mark.slow
-def test_a_wrapped_model_that_is_too_large_for_a_cpu_gets_advice(call, monkeypatch):
+def test_a_wrapped_model_that_is_too_large_gets_advice(call, monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     publish(Path("model"), {**LLAMA, "hidden_size": 1024, "num_hidden_layers": 1})
 
@@ -131,6 +131,13 @@ def test_a_wrapped_model_that_is_too_large_for_a_cpu_gets_advice(call, monkeypat
 
     assert code == 0, error
     assert "such as fewer --replicas" in out
+
+    # It recomputes all activations anyway, so init has nothing to add for a GPU that is too small.
+    monkeypatch.setattr("elastic_train.tools.planning.job_notes._USUAL_GPU_GB", 0)
+    flags = ("--model", "transformers", "--scheduler", "slurm", "--gpus", "1", "--force")
+    out = call("init", "--weights", "model", *flags).out
+    assert ("too much for one of" in out, ", so a replica " in out) == (True, False)
+    assert written().activation_checkpoint.mode == "full"
 
 
 def test_only_the_files_that_transformers_reads_are_downloaded(call, monkeypatch):
