@@ -1,4 +1,4 @@
-"""What a process inherits from its shell or job: output, folders, proxies and DNS timeout."""
+"""What a process inherits from its shell or job: output, folders, proxies, DNS timeout and NCCL's variables."""
 
 from __future__ import annotations
 
@@ -171,6 +171,18 @@ def current_folder() -> str:
         return os.getcwd()
     except FileNotFoundError:
         return "/"
+
+
+def nccl_variables(replica: str, environ: Mapping[str, str] = os.environ) -> dict[str, str]:
+    """Return the variables for NCCL between replicas, in a rank of that replica. The user's own values stay."""
+    defaults = {
+        # NCCL would connect replicas of one host by shared memory, which a death leaves broken.
+        "NCCL_HOSTID": replica,
+        # NCCL would leave most connections to a group's first collective. The sync would wait for them then, and a
+        # second death soon after a first would strike in the middle of that.
+        "NCCL_RUNTIME_CONNECT": "0",
+    }
+    return {name: environ.get(name, default) for name, default in defaults.items()}
 
 
 def raise_open_file_limit() -> None:

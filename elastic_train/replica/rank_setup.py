@@ -12,7 +12,7 @@ from elastic_train import titan_fixes
 from elastic_train.config import ConfigError, RunConfig
 from elastic_train.config.model.schema import is_wrapped
 from elastic_train.exchange.store import open_store
-from elastic_train.process_setup import raise_open_file_limit
+from elastic_train.process_setup import nccl_variables, raise_open_file_limit
 from elastic_train.replica.compilation.cache import compiles
 from elastic_train.replica.incarnation import Incarnation
 from elastic_train.replica.rank_context import RankContext
@@ -32,11 +32,7 @@ def set_environment(incarnation: Incarnation) -> None:
     raise_open_file_limit()
     config = incarnation.config
     if config.diloco.backend == "nccl":
-        # NCCL would connect replicas of one host by shared memory, which a death leaves broken.
-        os.environ.setdefault("NCCL_HOSTID", f"{incarnation.host}-replica-{incarnation.slot}")
-        # NCCL would leave most connections to a group's first collective. The sync would wait for them then, and a
-        # second death soon after a first would strike in the middle of that.
-        os.environ.setdefault("NCCL_RUNTIME_CONNECT", "0")
+        os.environ.update(nccl_variables(f"{incarnation.host}-replica-{incarnation.slot}"))
     # torchtitan warns unless the rank with the pipeline's loss keeps its log. All ranks keep theirs.
     os.environ.setdefault("LOG_RANK", ",".join(map(str, range(config.orchestrator.procs_per_replica))))
 

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from elastic_train.machine_limits import usable_cores
+from elastic_train.process_setup import nccl_variables
 from elastic_train.replica.health.error_text import one_line
 from elastic_train.storage.atomic_file import write_atomically
 from elastic_train.tools.doctor.device_check.process_tree import ProcessTree
@@ -88,7 +89,7 @@ def on_each_device(
 
     Args:
         argument: the function gets it after its ``CheckedRank``, unless it is None.
-        as_replicas: NCCL connects the processes as it would those of different hosts, and not by NVLink.
+        as_replicas: NCCL connects the processes as it does a run's replicas: at once, and not by NVLink.
 
     Raises:
         CheckFailed: one of them failed, crashed or did not end in time.
@@ -101,8 +102,8 @@ def on_each_device(
     (trial.folder / _ARGUMENTS_FILE).write_bytes(pickle.dumps(() if argument is None else (argument,)))
 
     def start(number: int) -> AbstractContextManager[ProcessTree]:
-        host = {"NCCL_HOSTID": trial.environment.get("NCCL_HOSTID", f"check-device-{number}")} if as_replicas else {}
-        return trial.start_module(f"rank_{number}", __name__, number, *words, variables=threads | host)
+        for_nccl = nccl_variables(f"check-device-{number}", trial.environment) if as_replicas else {}
+        return trial.start_module(f"rank_{number}", __name__, number, *words, variables=threads | for_nccl)
 
     with ExitStack() as stack:
         trees = [stack.enter_context(start(number)) for number in range(count)]

@@ -20,7 +20,7 @@ from elastic_train.clock import SystemClock
 from elastic_train.config import RunConfig, load_config, to_toml
 from elastic_train.config.derived import tokens_of_step
 from elastic_train.config.model.schema import shape_of
-from elastic_train.tools.doctor.device_check import runs, sequence, speed, stages
+from elastic_train.tools.doctor.device_check import ranks, runs, sequence, speed, stages
 from elastic_train.tools.doctor.device_check.report import HIDDEN, DeviceReport, is_replaceable
 from elastic_train.tools.doctor.device_check.trial import CheckFailed, CheckSkipped, DeviceTrial
 from elastic_train.tools.doctor.device_check.trial_configs import (
@@ -241,6 +241,23 @@ def test_speed_has_its_share_of_syncs_and_no_warm_up_even_if_torchtitan_fails(mo
     assert trial.figures["elastic_train"] == pytest.approx({"tps": 300, "mfu": 30})
     assert "ratio" not in trial.figures
     assert trial.figures["warnings"] == ["plain torchtitan failed, so there is no ratio: out of memory"]
+
+
+@pytest.mark.parametrize(
+    ("as_replicas", "users", "expected"),
+    [(True, {}, "0"), (True, {"NCCL_RUNTIME_CONNECT": "1"}, "1"), (False, {}, None)],
+)
+def test_a_checks_processes_connect_as_a_runs_replicas_do(as_replicas, users, expected, monkeypatch, tmp_path) -> None:
+    trial = DeviceTrial(folder=tmp_path, environment=users, timeout_s=1, clock=SystemClock())
+    monkeypatch.setattr(
+        "elastic_train.tools.doctor.device_check.trial.ProcessTree", start := Mock(side_effect=EOFError)
+    )
+
+    with pytest.raises(EOFError):
+        ranks.on_each_device(trial, "stages.any", count=2, as_replicas=as_replicas)
+
+    _, _, environment, _ = start.call_args.args
+    assert (environment.get("NCCL_RUNTIME_CONNECT"), "NCCL_HOSTID" in environment) == (expected, as_replicas)
 
 
 @pytest.mark.parametrize("is_alone", [False, True])
