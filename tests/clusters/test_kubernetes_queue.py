@@ -183,7 +183,7 @@ def test_the_objects_that_init_writes_for_8b_get_32_nodes_of_8_gpus_with_the_rol
     def pods(component: str) -> list[dict]:
         return cluster.get("-n", namespace, "pods", f"--selector=app.kubernetes.io/component={component}")["items"]
 
-    with cluster.gpu_nodes(GPU_NODES), in_network_of(cluster):
+    with in_network_of(cluster):
         cluster.kubectl("apply", "--filename=-", text=manifests)
         # The controller's pod cannot start, so this thread makes its requests, with its config and its account.
         wait_for(lambda: pods("controller"), "the Job has no pod", 60)
@@ -203,6 +203,8 @@ def test_the_objects_that_init_writes_for_8b_get_32_nodes_of_8_gpus_with_the_rol
         )
         jobs = [queue.submit(request) for request in requests]
 
+    # Only now, since such nodes take pods for less than a minute.
+    with cluster.gpu_nodes(GPU_NODES), in_network_of(cluster):
         wait_for(lambda: len({node for job in jobs for node in queue.look(job).hosts}) == GPU_NODES, "pods wait", 60)
         workers = pods("worker")
         assert {pod["status"]["qosClass"] for pod in (controller, *workers)} == {"Guaranteed"}

@@ -21,7 +21,8 @@ def abort_during_a_launch(*, peer_connects):
     """The peer connects after the abort, or never: then the launch lasts until its timeout."""
     store, has_begun, has_ended = open_store("127.0.0.1"), threading.Event(), threading.Event()
     abort = nccl.NcclCommunicator._abort
-    group = Group(connect_s=60, timeout_s=3, library=accelerator_library("cuda", DEVICE), device=DEVICE)
+    timeout_s = 60 if peer_connects else 3
+    group = Group(connect_s=60, timeout_s=timeout_s, library=accelerator_library("cuda", DEVICE), device=DEVICE)
     group.configure(f"127.0.0.1:{store.port}/group", "", 0, 1)
     operation = Operation(Collective.ALL_REDUCE, torch.ones(4, device=DEVICE))
     group.start(operation).wait()
