@@ -30,7 +30,6 @@ from elastic_train.config import (
     SourceConfig,
     load_config,
 )
-from elastic_train.config.errors import WARNING
 from elastic_train.config.keys import source_lines, value_text
 from elastic_train.config.length import EPOCHS, STEPS
 from elastic_train.config.mixture import SOURCES, source_names, training_sources
@@ -51,7 +50,7 @@ from elastic_train.replica.own_code.inspection import inspected
 from elastic_train.replica.weights.initial import find_initial_weights
 from elastic_train.storage.store_path import is_url, parse_url
 from elastic_train.tools.planning.averaging import advice, failure_text
-from elastic_train.tools.planning.input_notes import epochs_notes
+from elastic_train.tools.planning.input_notes import epochs_warnings
 from elastic_train.tools.planning.job_notes import (
     HostNeeds,
     fits_its_gpus,
@@ -244,13 +243,13 @@ def _config_for(answers: InitAnswers, model: _Model) -> FirstConfig:
     for source in checkable_sources.values():
         if not (holdout := preview_holdout(config, source)).share:
             notes.append(holdout.note(config, source))
-    if len(checkable_sources) == len(sources) and not answers.is_elsewhere(answers.tokenizer):
+    has_all_data, has_tokenizer = len(checkable_sources) == len(sources), not answers.is_elsewhere(answers.tokenizer)
+    if has_all_data and has_tokenizer:
         notes += check_inputs(config)
-        # The estimate may need a cache, which only the hosts must have.
-        with suppress(EnvironmentProblem):
-            notes += [note for note in epochs_notes(config, [*checkable_sources.values()]) if note.startswith(WARNING)]
     else:
         notes += source_warnings(config, list(checkable_sources.values()))
+    if has_all_data:
+        notes += epochs_warnings(config, list(checkable_sources.values()), has_tokenizer=has_tokenizer)
     if answers.epochs:
         comment = "Passes over the data. The warm-up and the intervals below count steps, and suit this length."
         entries = [Entry(EPOCHS, answers.epochs, comment) if entry.key == STEPS else entry for entry in entries]

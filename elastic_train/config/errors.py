@@ -25,8 +25,8 @@ class EnvironmentProblem(Exception):
 
 
 def note_lines(notes: Iterable[str]) -> list[str]:
-    """Return the notes as a command prints them, with the warnings last."""
-    lines = (note if note.startswith(WARNING) else f"note: {note}" for note in notes)
+    """Return the notes as a command prints them: each once, and the warnings last."""
+    lines = (note if note.startswith(WARNING) else f"note: {note}" for note in dict.fromkeys(notes))
     return sorted(lines, key=lambda line: line.startswith(WARNING))
 
 

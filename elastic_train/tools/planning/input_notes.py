@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.derived import global_step_tokens
+from elastic_train.config.errors import WARNING
 from elastic_train.config.mixture import source_names, training_sources
 from elastic_train.config.scheduler.mounts import is_mounted
 from elastic_train.data.host_cache.corpus import tokenizer_folder
@@ -61,17 +62,37 @@ def input_notes(config: RunConfig, resumed: Resumed | None = None) -> list[str]:
     training = [source for section, source in sources.items() if section != VALIDATION]
     if VALIDATION in sources:
         notes += validation_warnings(config, training, sources[VALIDATION])
-    texts = trial_texts(training)
+    texts, has_all_data = trial_texts(training), len(training) == len(training_sources(config))
     try:
         notes += check_tokenizer(config.model.hf_assets_path, config.model, texts)
     except EnvironmentProblem as problem:
         notes.append(_unless_present(config, config.model.hf_assets_path, problem))
-        return notes
+        return notes + (epochs_warnings(config, training, resumed, has_tokenizer=False) if has_all_data else [])
     notes += [note for source in sources.values() for note in check_tokens(config, source)]
-    return notes + (epochs_notes(config, training, resumed) if len(training) == len(training_sources(config)) else [])
+    return notes + (_epochs_notes(config, training, resumed) if has_all_data else [])
 
 
-def epochs_notes(config: RunConfig, training: Sequence[Source], resumed: Resumed | None = None) -> list[str]:
+def epochs_warnings(
+    config: RunConfig, training: Sequence[Source], resumed: Resumed | None = None, *, has_tokenizer: bool
+) -> list[str]:
+    """Return a warning for each checked training source that the run would memorize.
+
+    Args:
+        has_tokenizer: whether it is on this machine. If not, the embedded one counts. Its vocabulary is small, so it
+            finds more tokens and fewer epochs.
+    """
+    if not has_tokenizer:
+        config = replace(config, model=replace(config.model, hf_assets_path=""))
+    try:
+        notes = _epochs_notes(config, training, resumed)
+    except EnvironmentProblem:
+        # The estimate may need a cache or a chat template, which only the hosts must have.
+        return []
+    remark = "" if has_tokenizer else " (counted with the embedded tokenizer)"
+    return [note + remark for note in notes if note.startswith(WARNING)]
+
+
+def _epochs_notes(config: RunConfig, training: Sequence[Source], resumed: Resumed | None = None) -> list[str]:
     """Say how often the run reads each of its checked training sources."""
     # The imports take a quarter of a second.
     from elastic_train.data.size_estimate import estimated_sizes

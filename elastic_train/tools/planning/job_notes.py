@@ -77,6 +77,8 @@ def job_notes(config: RunConfig) -> Iterator[str]:
             f"{WARNING}{key} gives a host {asked / _GIB:,.1f} GiB of memory, and the dry run estimates up to "
             f"{estimate / _GIB:,.1f} GiB, so its replica may be killed: ask for {host_needs(config).memory_gib} GiB"
         )
+    if asks_for_accelerators(config) and not config.scheduler.is_on_this_machine:
+        yield from gpu_memory_notes(config)
 
 
 def least_gpu_bytes(config: RunConfig) -> int:
@@ -93,10 +95,11 @@ def gpu_memory_notes(config: RunConfig) -> Iterator[str]:
     """Yield a warning unless ``fits_its_gpus``."""
     if not fits_its_gpus(config):
         needed, has_gb = memory_of(config).on_device, _gpu_gb(config)
+        means = "recomputation or " * (config.activation_checkpoint.mode != "full") + "tensor parallelism"
         yield (
             f"{WARNING}each GPU needs about {size_text(needed)}, which is too much for one of {has_gb} GB, as "
             f"a tenth must stay free: unless yours have {size_text(least_gpu_bytes(config))}, give a "
-            "replica more GPUs, or lower its activations by recomputation or tensor parallelism (docs/tuning.md)"
+            f"replica more GPUs, or lower its activations by {means} (docs/tuning.md)"
         )
 
 

@@ -62,7 +62,7 @@ def test_init_and_the_examples_operate_a_run_alike(init, path):
     differing = {key for key in keys() if value_of(written, key) != value_of(example, key)}
     # An example knows its nodes, so its pods may take more than the plan needs. The next line holds the least.
     assert {key for key in differing if not key.startswith(OF_THE_RECIPE)} <= {"scheduler.kubernetes.resources"}
-    assert not list(job_notes(example))
+    assert not list(job_notes(load_config(path, {}, {}).config))
 
 
 @pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.stem)
@@ -304,6 +304,50 @@ def test_very_many_epochs_are_a_warning_of_init_and_the_last_line_of_a_dry_run(c
 
     assert ["epochs of a.txt" in line for line in warnings(out)] == [True] * warns
     assert warnings(plan) == plan.splitlines()[-1:] * warns
+
+
+@pytest.mark.parametrize(("steps", "warns"), [(2, False), (10_000, True)])
+def test_very_many_epochs_are_a_warning_also_if_only_the_hosts_have_the_tokenizer(call, steps, warns):
+    Path("a.txt").write_text("Some words. " * 1000, encoding="utf-8")
+
+    place = ("--scheduler", "slurm", "--tokenizer", "/shared/absent")
+    out = call("init", *place, "--size", "tiny", "--data", "a.txt", "--steps", steps)[1]
+    plan = call("run", "my_run.toml", "--dry_run")[1]
+
+    for text in (out, plan):
+        assert sum("epochs of a.txt" in line and "embedded tokenizer" in line for line in warnings(text)) == warns
+
+
+@pytest.mark.parametrize(
+    ("place", "command"), [("slurm", "submit --print"), (PODS, "manifests")], ids=["slurm", "pods"]
+)
+def test_the_last_command_before_a_job_starts_warns_of_too_little_gpu_memory(init, call, place, command):
+    _, out = init(f"{place} --size 405B --nodes 32")
+
+    plan = call("run", "my_run.toml", "--dry_run").out
+    code, _, err = call(*command.split(), "my_run.toml")
+
+    assert code == 0
+    for text in (out, plan, err):
+        (warning,) = [line for line in warnings(text) if "each GPU needs" in line]
+        assert "by tensor parallelism" in warning
+
+
+def test_405b_fits_32_nodes_as_the_manual_says(init, call):
+    init("slurm --size 405B --nodes 32 --replicas 2")
+
+    code, plan, _ = call("run", "my_run.toml", "--dry_run", "--parallelism.tensor_parallel_degree", "8")
+
+    assert code == 0
+    assert not [line for line in warnings(plan) if "each GPU needs" in line or "of memory" in line]
+
+
+def test_submit_sends_a_user_of_kubernetes_to_manifests(init, call):
+    init(PODS)
+
+    code, _, err = call("submit", "my_run.toml", "--print")
+
+    assert (code, "use elastic-train manifests" in err) == (2, True)
 
 
 def test_a_run_on_32_nodes_has_shards_to_grow(call):

@@ -174,9 +174,10 @@ def _config_file(folder: Path, name: str) -> Path:
 
 
 def _require_slurm(config: RunConfig) -> None:
-    if config.scheduler.kind != "slurm":
+    if (kind := config.scheduler.kind) != "slurm":
+        command = "manifests" if kind == "kubernetes" else "run"
         raise ConfigError(
-            f'elastic-train submit needs scheduler.kind = "slurm", not "{config.scheduler.kind}": use elastic-train run'
+            f'elastic-train submit needs scheduler.kind = "slurm", not "{kind}": use elastic-train {command}'
         )
 
 

@@ -109,9 +109,10 @@ def _notes(config: RunConfig, given: RunConfig, accelerators: int) -> Iterator[s
         yield f"to save time, this synced every {diloco.sync_every} steps; your {given.diloco.sync_every} cost less"
     if passes_of(config) < passes_of(given):
         yield f"to save time, a step had {passes_of(config)} of your {passes_of(given)} micro-batches"
-    yield "both trained with a run's model, optimizer and data loader"
+    yield "torchtitan's trainer used our model, optimizer and data loader"
     if accelerators:
         yield "both trained without CUDA graphs, which torchtitan uses by default on NVIDIA's GPUs, and a run cannot"
     else:
         yield "on a CPU the exchange shares its cores with the training, so this says nothing about GPUs"
+    yield "each speed is of one short run: repeat this with --only speed, on an idle machine, to see how much it varies"
     yield "neither figure has the start, the compilation, evaluations, checkpoints, failures or your own data"
