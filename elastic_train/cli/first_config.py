@@ -248,7 +248,8 @@ def _config_for(answers: InitAnswers, model: _Model) -> FirstConfig:
         notes += check_inputs(config)
     else:
         notes += source_warnings(config, list(checkable_sources.values()))
-    if has_all_data:
+    # Without the tokenizer, the steps for --epochs are not known yet.
+    if has_all_data and (has_tokenizer or not answers.epochs):
         notes += epochs_warnings(config, list(checkable_sources.values()), has_tokenizer=has_tokenizer)
     if answers.epochs:
         comment = "Passes over the data. The warm-up and the intervals below count steps, and suit this length."

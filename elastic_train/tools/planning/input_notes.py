@@ -82,13 +82,17 @@ def epochs_warnings(
             finds more tokens and fewer epochs.
     """
     if not has_tokenizer:
+        if config.training.epochs is not None:
+            # The steps will follow from the real tokenizer's count.
+            return []
         config = replace(config, model=replace(config.model, hf_assets_path=""))
     try:
         notes = _epochs_notes(config, training, resumed)
     except EnvironmentProblem:
         # The estimate may need a cache or a chat template, which only the hosts must have.
         return []
-    remark = "" if has_tokenizer else " (counted with the embedded tokenizer)"
+    is_exact = has_tokenizer or all(source.kind == "tokens" for source in training)
+    remark = "" if is_exact else " (counted with the embedded tokenizer)"
     return [note + remark for note in notes if note.startswith(WARNING)]
 
 

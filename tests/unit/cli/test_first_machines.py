@@ -306,15 +306,18 @@ def test_very_many_epochs_are_a_warning_of_init_and_the_last_line_of_a_dry_run(c
     assert warnings(plan) == plan.splitlines()[-1:] * warns
 
 
-@pytest.mark.parametrize(("steps", "warns"), [(2, False), (10_000, True)])
-def test_very_many_epochs_are_a_warning_also_if_only_the_hosts_have_the_tokenizer(call, steps, warns):
+@pytest.mark.parametrize(("length", "warns"), [("--steps 2", False), ("--steps 10000", True), ("--epochs 3", False)])
+def test_very_many_epochs_are_a_warning_also_if_only_the_hosts_have_the_tokenizer(call, length, warns):
     Path("a.txt").write_text("Some words. " * 1000, encoding="utf-8")
 
     place = ("--scheduler", "slurm", "--tokenizer", "/shared/absent")
-    out = call("init", *place, "--size", "tiny", "--data", "a.txt", "--steps", steps)[1]
-    plan = call("run", "my_run.toml", "--dry_run")[1]
+    results = [
+        call("init", *place, "--size", "tiny", "--data", "a.txt", *length.split()),
+        call("run", "my_run.toml", "--dry_run"),
+    ]
 
-    for text in (out, plan):
+    for code, text, err in results:
+        assert code == 0, err
         assert sum("epochs of a.txt" in line and "embedded tokenizer" in line for line in warnings(text)) == warns
 
 

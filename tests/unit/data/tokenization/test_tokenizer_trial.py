@@ -102,7 +102,8 @@ def test_a_dry_run_names_what_is_left_out_and_what_is_not_downloaded_yet(tmp_pat
         (tmp_path / name).write_text("a")
     model = ModelConfig(hf_assets_path=str(tmp_path / "later"))
 
-    data, tokenizer = input_notes(RunConfig(model=model, training=TrainingConfig(dataset=str(tmp_path))))
+    data, tokenizer, epochs = input_notes(RunConfig(model=model, training=TrainingConfig(dataset=str(tmp_path))))
 
     assert "reads 1 file of the split train, 1 B; not read: 1 file of the split test (test.txt)" in data
     assert tokenizer.startswith("a run would not start: model.hf_assets_path")
+    assert epochs.endswith("(counted with the embedded tokenizer)")
