@@ -26,6 +26,7 @@ def run(
     *,
     run_dir: PathName | None = None,
     resume: PathName | None = None,
+    auto_resume: bool = False,
     quiet: bool = False,
 ) -> Result:
     """Train as ``elastic-train run`` does, and return the result. The arguments are those of :func:`start`.
@@ -36,7 +37,7 @@ def run(
         RunFailed: the run has begun, and failed.
         KeyboardInterrupt: after the run has stopped and written a checkpoint.
     """
-    with start(config, overrides, run_dir=run_dir, resume=resume, quiet=quiet) as handle:
+    with start(config, overrides, run_dir=run_dir, resume=resume, auto_resume=auto_resume, quiet=quiet) as handle:
         return handle.wait()
 
 
@@ -46,6 +47,7 @@ def start(
     *,
     run_dir: PathName | None = None,
     resume: PathName | None = None,
+    auto_resume: bool = False,
     quiet: bool = False,
 ) -> RunHandle:
     """Start a run, and return its handle once its config is checked and its data prepared.
@@ -62,13 +64,18 @@ def start(
         overrides: such a dictionary, which overrides the config as flags do.
         run_dir: the run's folder; None: a new one below ``job.dump_folder``.
         resume: the run or checkpoint to go on from, as a folder or URL.
+        auto_resume: start the run in ``run_dir``, or go on from its newest state. If it is finished, nothing trains.
         quiet: print nothing.
 
     Raises:
         ConfigError: the config is wrong.
         EnvironmentProblem: this machine cannot run it.
     """
-    flags = [*options(run_dir=run_dir, resume=resume), *override_flags(overrides or {})]
+    flags = [
+        *options(run_dir=run_dir, resume=resume),
+        *["--auto_resume"] * auto_resume,
+        *override_flags(overrides or {}),
+    ]
     with config_arguments(config) as last_words:
         command = ChildCommand(["run", *flags, *last_words], quiet=quiet)
         command.wait(until=lambda: _has_begun(command))

@@ -80,9 +80,11 @@ def generate(
             run, step = _run_and_step(model, None)
             model = Path(stack.enter_context(TemporaryDirectory(prefix="elastic-train-")))
 
+            from elastic_train.orchestrator.resume_candidates import continuation_notes
             from elastic_train.replica.weights.export import export
 
-            for note in export(run, model, step=step).inexact:
+            exported = export(run, model, step=step)
+            for note in (*exported.inexact, *(continuation_notes(exported.checkpoint) if step is None else ())):
                 click.echo(f"note: {note}", err=True)
             if not (model / "config.json").is_file():
                 raise click.UsageError("generate does not run a model of your own: export it, and load it in Python")
@@ -95,34 +97,39 @@ def generate(
 def write_weights(run_dir: Location, out: Path, step: int | None = None, dtype: str | None = None) -> list[str]:
     """Export the model of a run to `out` in Hugging Face's format, and return a summary."""
     from elastic_train.observe.messages import size
+    from elastic_train.orchestrator.resume_candidates import continuation_notes
     from elastic_train.replica.weights.export import export
 
     exported = export(run_dir, out, step=step, dtype=dtype)
     description = f"the model of step {exported.checkpoint.info.step}, {size(exported.size)} in {exported.dtype}"
-    return [*(f"note: {note}" for note in (*exported.skip_reasons, *exported.inexact)), f"{out}: {description}"]
+    later = continuation_notes(exported.checkpoint) if step is None else []
+    notes = (*exported.skip_reasons, *exported.inexact, *later)
+    return [*(f"note: {note}" for note in notes), f"{out}: {description}"]
 
 
 def _run_and_step(location: Location, step: int | None) -> tuple[Location, int | None]:
     """Return the folder of the run that an argument names, and the step, which the URL of a checkpoint gives too."""
-    if isinstance(location, Path):
-        from elastic_train.observe.status import find_run
-
-        return find_run(location), step
-
+    from elastic_train.observe.status import named_run
+    from elastic_train.orchestrator.resume_candidates import checkpoint_folder
     from elastic_train.orchestrator.store_runs import continuations, refuse_ambiguous
     from elastic_train.replica.checkpoint.storage import RUN_FILES, checkpoint_path, step_folders, step_in_name
+    from elastic_train.run_state.job_record import runs_of
 
+    def has_checkpoint(folder: Location) -> bool:
+        checkpoints = step_folders(folder)
+        return bool(checkpoints) if step is None else checkpoint_path(folder, step) in checkpoints
+
+    if isinstance(location, Path):
+        runs = runs_of(named_run(location))
+        return next(
+            (run for run in runs if len(runs) == 1 or has_checkpoint(checkpoint_folder(run, ""))), runs[0]
+        ), step
     location.require()
     if (named_step := step_in_name(location)) is not None:
         return location.parent / RUN_FILES, named_step if step is None else step
     if location.name == RUN_FILES:
         return location, step
     refuse_ambiguous(location)
-
-    def has_checkpoint(folder: StorePath) -> bool:
-        checkpoints = step_folders(folder)
-        return bool(checkpoints) if step is None else checkpoint_path(folder, step) in checkpoints
-
     return next(filter(has_checkpoint, continuations(location)), location) / RUN_FILES, step
 
 

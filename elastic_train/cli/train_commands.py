@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import math
 import os
+import shutil
 import signal
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -21,7 +22,7 @@ from elastic_train.cli.repeated_flags import override_notes
 from elastic_train.cli.suggestions import PROGRAM, command_line
 from elastic_train.config import EnvironmentProblem, Loaded, RunConfig, load_config
 from elastic_train.config.errors import note_lines
-from elastic_train.config.length import STEPS, FindLength
+from elastic_train.config.length import FindLength
 from elastic_train.config.live import CHANGING_KEYS, ConfigHistory
 from elastic_train.config.outer_settings import MERGE_ALPHA, OPEN_KEYS
 from elastic_train.process_setup import stderr_to
@@ -30,7 +31,8 @@ from elastic_train.storage.store_path import Location, StorePath, StoreRefused
 if TYPE_CHECKING:
     from elastic_train.data.run_data import RunData
     from elastic_train.observe.live import LiveView
-    from elastic_train.replica.checkpoint.job_record import JobRecord
+    from elastic_train.orchestrator.auto_resume import JobRun
+    from elastic_train.run_state.job_record import JobRecord
 
 INTERRUPTED = 130
 _EXAMPLE = "llama3_tiny"
@@ -51,6 +53,12 @@ _RESUME = click.option(
 @_RUN_DIR
 @_RESUME
 @click.option(
+    "--auto_resume",
+    is_flag=True,
+    help="Make the command repeatable: start the run in --run_dir, or go on from its newest state, or exit with 0 if "
+    "it is finished. Exit code 2 if it is being trained already. --resume then only says what it begins from.",
+)
+@click.option(
     "--dry_run",
     is_flag=True,
     help="Start nothing: show hosts, ranks, memory and traffic, and the requests to the scheduler.",
@@ -66,6 +74,7 @@ def _run(
     config: Path | None,
     run_dir: Path | None,
     resume: Location | None,
+    auto_resume: bool,
     dry_run: bool,
     show_samples: int | None,
     verbose: bool,
@@ -87,18 +96,103 @@ def _run(
         if show_samples:
             raise click.UsageError("--show_samples needs --dry_run")
         ignore_write_errors()
-    find_length = length_finder("plan" if dry_run else "run", resume, given_flags(flags))
-    if config is not None or resume is not None:
-        loaded, name = load_named(config, resume, flags, find_length)
-    else:
-        loaded, name = load(examples()[_EXAMPLE], flags, is_users=False, find_length=find_length), _EXAMPLE
-        note = f"no CONFIG was named, so this is the example {_EXAMPLE}; {PROGRAM} init writes a config of your own"
-        loaded = replace(loaded, notes=(note, *loaded.notes))
-    loaded = replace(loaded, notes=(*override_notes(click.get_current_context()), *loaded.notes))
-    loaded, history = _with_history(loaded, resume, given_flags(flags))
+    with ExitStack() as stack:
+        job_run, overriding, notes = None, list(given_flags(flags)), override_notes(click.get_current_context())
+        if auto_resume:
+            job_run = _next_run(stack, config, run_dir, resume, flags, dry_run=dry_run)
+            if job_run.finished is not None:
+                return _report_finished(job_run.finished, "name another --run_dir", exports=not dry_run)
+            if config is None and job_run.resume is None and job_run.previous is not None:
+                config = _stored_config(job_run.earlier)
+            if job_run.resumes_own:
+                # What the job has changed while it trained is newer than the command, and it has passed that step.
+                overriding, flags = [], {**flags, "checkpoint__load_step": "-1"}
+            run_dir, resume = job_run.run_dir, job_run.resume
+        elif resume is not None:
+            from elastic_train.orchestrator.resume_candidates import whole_run
+
+            resume = whole_run(resume)
+        find_length = length_finder("plan" if dry_run else "run", resume, overriding)
+        if config is not None or resume is not None:
+            loaded, name = load_named(config, resume, flags, find_length)
+        else:
+            loaded, name = load(examples()[_EXAMPLE], flags, is_users=False, find_length=find_length), _EXAMPLE
+            note = f"no CONFIG was named, so this is the example {_EXAMPLE}; {PROGRAM} init writes a config of your own"
+            loaded = replace(loaded, notes=(note, *loaded.notes))
+        loaded = replace(loaded, notes=(*notes, *loaded.notes, *_job_notes(loaded.config, job_run)))
+        loaded, history = _with_history(loaded, resume, overriding)
+        if dry_run:
+            return _show_plan(loaded, run_dir, resume, show_samples)
+        return _train(loaded, history, name, run_dir, resume, None if job_run is None else job_run.job, verbose=verbose)
+
+
+def _next_run(
+    stack: ExitStack,
+    config: Path | None,
+    run_dir: Path | None,
+    resume: Location | None,
+    flags: Mapping[str, str | None],
+    *,
+    dry_run: bool,
+) -> JobRun:
+    """Return the next run of ``--auto_resume``. Unless it is a dry run, ``stack`` then holds the job's lock."""
+    if run_dir is None:
+        raise click.UsageError("--auto_resume needs --run_dir, by which the same command finds its run again")
+    if resume is None and flags["checkpoint__load_step"] not in (None, "-1"):
+        raise click.UsageError(
+            f"--auto_resume would go back to that step each time: name the run with --resume {run_dir}, and give the "
+            "branch another --run_dir"
+        )
+
+    from elastic_train.orchestrator.auto_resume import plan_job_run, take_job
+    from elastic_train.orchestrator.store_runs import require_store
+
+    # The whole config depends on the checkpoint. This first look finds the checkpoints, and the run's length.
+    earlier = _stored_config([run_dir]) or _inherited_from(resume)
+    source = config or (earlier if earlier is not None and earlier.is_file() else examples()[_EXAMPLE])
+    settings = load_config(source, given_flags(flags), os.environ, is_users=config is not None, resumed=earlier).config
     if dry_run:
-        return _show_plan(loaded, run_dir, resume, show_samples)
-    return _train(loaded, history, name, run_dir, resume, verbose=verbose)
+        return plan_job_run(settings, run_dir, resume, is_scheduled=False)
+    require_store(settings, writes=True)
+    return stack.enter_context(
+        take_job(settings, run_dir, resume, is_scheduled=False, say=click.echo, on_lost=_yield_to_other_controller)
+    )
+
+
+def _stored_config(runs: Iterable[Location]) -> Path | None:
+    """Return the config of the newest run that these folders stand for. One that was killed as it began has none."""
+    from elastic_train.run_state.job_record import runs_of
+
+    files = (run / "config.toml" for folder in runs if isinstance(folder, Path) for run in runs_of(folder))
+    return next(filter(Path.is_file, files), None)
+
+
+def _job_notes(config: RunConfig, job_run: JobRun | None) -> Iterator[str]:
+    if job_run is None:
+        return
+    if job_run.previous is not None and job_run.resume is None:
+        yield f"{job_run.previous} has left no checkpoint, so the run starts again at step 0"
+    if not config.checkpoint.enable:
+        yield "checkpoint.enable is false: if all processes die together, the same command loses all that they trained"
+
+
+def _yield_to_other_controller() -> None:
+    click.echo(f"{PROGRAM}: another controller has taken this one for dead, and trains the run: this one stops")
+    os.kill(os.getpid(), signal.SIGTERM)
+
+
+def _report_finished(run: Location, how_to_repeat: str, *, exports: bool = True) -> int:
+    """Say that a job is finished, and make up for an export that a kill has cut short."""
+    from elastic_train.run_state.lineage import stored_settings
+
+    click.echo(f"{run} has trained this config to its last step: to train it again, {how_to_repeat}")
+    if isinstance(run, Path):
+        caller.report(run_dir=str(run), status="succeeded")
+        if exports and stored_settings(run, "checkpoint").get("last_save_in_hf") and not (run / "hf").exists():
+            for unfinished in run.glob(".hf.writing-*"):
+                shutil.rmtree(unfinished, ignore_errors=True)
+            click.echo("\n".join(_write_hf(run)))
+    return 0
 
 
 def load_named(
@@ -115,8 +209,9 @@ def load_named(
             raise click.UsageError("name a CONFIG, or with --resume a run whose config to take")
         return load(config, flags, find_length=find_length), config.stem
 
-    from elastic_train.orchestrator.resume_candidates import resumed_run, start_of
+    from elastic_train.orchestrator.resume_candidates import resumed_run, start_of, whole_run
 
+    resume = whole_run(resume)
     if isinstance(resume, StorePath):
         resume.require()
     if config is not None:
@@ -244,70 +339,35 @@ def run_controller_job(
     ignore_write_errors()
     loaded = load_config(config, {}, os.environ)
 
-    from elastic_train.clock import SystemClock
-    from elastic_train.orchestrator.orphan_wait import await_orphans
+    from elastic_train.orchestrator.auto_resume import take_job
     from elastic_train.orchestrator.resume import without_load_step
-    from elastic_train.orchestrator.scheduler.slurm.controller_job import TimeLimit, next_job_run, requeue
+    from elastic_train.orchestrator.scheduler.slurm.controller_job import TimeLimit, requeue
     from elastic_train.replica.own_code.inspection import inspected
 
     limit = TimeLimit()
     limit.listen()
-    job_run = next_job_run(run_dir, resume, loaded.config.checkpoint.folder)
-    if (latest := job_run.previous or job_run.resume) is not None:
-        await_orphans(loaded.config, latest, click.echo, SystemClock(), is_requeue=job_run.previous is not None)
-        job_run = next_job_run(run_dir, resume, loaded.config.checkpoint.folder)
-    if (finished := job_run.previous) is not None and _has_finished(finished, loaded.config):
-        click.echo(f"{finished} has trained this config to its last step: to train it again, change job.description")
-        if loaded.config.checkpoint.last_save_in_hf and isinstance(finished, Path) and not (finished / "hf").exists():
-            click.echo("\n".join(_write_hf(finished)))
-        return 0
-    # What the job itself has changed since is newer than its flags.
-    flags = () if job_run.resumes_own else overriding
-    resumed, find_length = _inherited_from(job_run.resume), length_finder("run", job_run.resume, flags)
-    loaded = load_config(config, {}, os.environ, resumed=resumed, find_length=find_length)
-    loaded = inspected(loaded, resumes=job_run.resume is not None, code=code.read_bytes() if code else b"")
-    loaded = loaded.with_outer_note()
-    if job_run.resumes_own:
-        # The step is one of the run that the user named, and the job has trained beyond it.
-        loaded = replace(loaded, config=without_load_step(loaded.config))
-    loaded, history = _with_history(loaded, job_run.resume, flags)
-    # A job's log is read after the fact, and may be all that is left of its machine.
-    exit_code = _train(loaded, history, config.stem, job_run.run_dir, job_run.resume, job_run.job, verbose=True)
+    with take_job(
+        loaded.config, run_dir, resume, is_scheduled=True, say=click.echo, on_lost=_yield_to_other_controller
+    ) as job_run:
+        if job_run.finished is not None:
+            return _report_finished(job_run.finished, "change job.description")
+        # What the job itself has changed since is newer than its flags.
+        flags = () if job_run.resumes_own else overriding
+        resumed, find_length = _inherited_from(job_run.resume), length_finder("run", job_run.resume, flags)
+        loaded = load_config(config, {}, os.environ, resumed=resumed, find_length=find_length)
+        loaded = inspected(loaded, resumes=job_run.resume is not None, code=code.read_bytes() if code else b"")
+        loaded = replace(loaded, notes=(*loaded.notes, *_job_notes(loaded.config, job_run))).with_outer_note()
+        if job_run.resumes_own:
+            # The step is one of the run that the user named, and the job has trained beyond it.
+            loaded = replace(loaded, config=without_load_step(loaded.config))
+        loaded, history = _with_history(loaded, job_run.resume, flags)
+        # A job's log is read after the fact, and may be all that is left of its machine.
+        exit_code = _train(
+            loaded, history, config.stem, job_run.run_dir, job_run.resume, job_run.job, verbose=True, is_scheduled=True
+        )
     if exit_code == INTERRUPTED and limit.is_over():
         click.echo(requeue(loaded.config, job_run))
     return exit_code
-
-
-def _has_finished(run_dir: Location, config: RunConfig) -> bool:
-    """Return whether a run has trained to the end."""
-    from elastic_train.orchestrator.resume_candidates import checkpoint_folder
-    from elastic_train.replica.checkpoint.storage import checkpoints_in, step_folders, valid_checkpoints
-    from elastic_train.run_state.lineage import stored_settings
-    from elastic_train.run_state.run_log import read_events_state
-    from elastic_train.run_state.state import RunState
-
-    if isinstance(run_dir, Path) and read_events_state(run_dir, RunState).status == "succeeded":
-        return True
-    # The controller was stopped at the very end, or its log has gone with its machine. No run can resume from a
-    # checkpoint of the last step.
-    folder = checkpoint_folder(run_dir, config.checkpoint.folder)
-    steps = config.training.steps
-    if config.training.epochs is not None:
-        steps = stored_settings(run_dir, "training").get("steps", math.inf)
-    if all(step < _last_step_of(path, steps) for step, path in checkpoints_in(folder)):
-        return False
-    newest = next(valid_checkpoints(step_folders(folder), [], full=False), None)
-    return newest is not None and newest.info.step >= newest.info.history.latest(STEPS, steps)
-
-
-def _last_step_of(checkpoint: Location, steps: float) -> float:
-    """Return the length of a checkpoint's run, which may have changed from ``steps`` while it trained."""
-    from elastic_train.replica.checkpoint.manifest_file import CorruptCheckpoint, read_manifest
-
-    try:
-        return float(read_manifest(checkpoint).info.history.latest(STEPS, steps))
-    except CorruptCheckpoint:
-        return steps
 
 
 def _train(
@@ -319,6 +379,7 @@ def _train(
     job: JobRecord | None = None,
     *,
     verbose: bool,
+    is_scheduled: bool = False,
 ) -> int:
     from elastic_train.observe.summary import summary_lines
     from elastic_train.observe.terminal import printable
@@ -334,6 +395,7 @@ def _train(
         resume=resume,
         view=view,
         job=job,
+        is_scheduled=is_scheduled,
         code=loaded.code,
         epochs=loaded.epochs,
         history=history,
@@ -344,7 +406,8 @@ def _train(
     lines = [*summary_lines(view.run_state), *exported]
     has_checkpoint = view.run_state.checkpoint is not None or view.run_state.resumed_from is not None
     if end.status != "succeeded" and has_checkpoint and loaded.config.diloco.traits.is_resumable:
-        lines.append(f"to go on: {command_line('run', '--resume', view.run_state.run_dir)}")
+        again = command_line("run", "--resume", view.run_state.run_dir)
+        lines.append(f"to go on: {again}" if job is None or is_scheduled else "to go on, give the same command again")
     view.conclude(lines)
     if end.status == "failed":
         caller.report(reason=end.reason)

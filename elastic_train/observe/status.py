@@ -21,6 +21,7 @@ from elastic_train.observe import data_use, headline, interval_cost, messages, t
 from elastic_train.observe.summary import CHANGES_SHOWN, INCIDENTS_SHOWN, checkpoint_line, recovery_lines, summary_lines
 from elastic_train.observe.terminal import Output, make_console, printable
 from elastic_train.run_state import lineage
+from elastic_train.run_state.job_record import runs_of
 from elastic_train.run_state.records import CheckpointRecord, ReplicaView
 from elastic_train.run_state.run_log import RunLog, load_state_before_tail
 from elastic_train.run_state.state import RunState
@@ -112,7 +113,12 @@ def _written_state_line(run_state: RunState) -> str:
 
 
 def find_run(path: Path) -> Path:
-    """Return the folder of the run that `path` names. Raise EnvironmentProblem if there is none."""
+    """Return the folder of the run that `path` names, or of a job's newest. Raise EnvironmentProblem without one."""
+    return runs_of(named_run(path))[0]
+
+
+def named_run(path: Path) -> Path:
+    """As `find_run`, but a job's first folder is itself."""
     if not path.exists():
         gone = "its link is broken" if path.is_symlink() else "no such folder"
         raise EnvironmentProblem(f"{path}: {gone}; {_HINT}")

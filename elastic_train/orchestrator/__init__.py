@@ -37,6 +37,8 @@ Stopping and resuming:
 - ``resume``: finds a checkpoint that matches the config
 - ``inherited_changes``: the changes of a live run that its resume takes over
 - ``resume_candidates``: what ``--resume`` names, and the checkpoints that led there
+- ``auto_resume``: finds a job's next run, or that it is finished
+- ``job_lock``: lets one controller at a time work on a job
 - ``orphan_wait``: waits for the last write of a run whose controller has died
 - ``store_runs``: the runs whose checkpoints are at one URL, and their files there
 

@@ -136,6 +136,13 @@ def request_stop(run_dir: Path) -> psutil.Process:
         return process
 
 
+def has_controller(run_dir: Path) -> bool:
+    """Return whether the controller of the run in ``run_dir`` listens on this machine."""
+    with contextlib.suppress(EnvironmentProblem), _connect(run_dir):
+        return True
+    return False
+
+
 def wait_for_exit(process: psutil.Process) -> None:
     """Wait until the process has exited. psutil's own wait lasts until its parent has reaped it."""
     pause = runtime.Event()

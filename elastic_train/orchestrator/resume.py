@@ -24,6 +24,7 @@ from elastic_train.config.quantization import converters_of
 from elastic_train.data.run_data import DATA_FILE
 from elastic_train.orchestrator.resume_candidates import (
     checkpoint_folder,
+    continuation_notes,
     format_steps,
     history,
     is_checkpoint,
@@ -32,7 +33,6 @@ from elastic_train.orchestrator.resume_candidates import (
 )
 from elastic_train.orchestrator.store_runs import refuse_ambiguous, take_store_folder
 from elastic_train.replica.checkpoint.disk_space import megabytes
-from elastic_train.replica.checkpoint.job_record import JobRecord
 from elastic_train.replica.checkpoint.manifest_file import CorruptCheckpoint
 from elastic_train.replica.checkpoint.storage import (
     CONFIG_FILE,
@@ -44,6 +44,7 @@ from elastic_train.replica.checkpoint.storage import (
     step_folders,
     valid_checkpoints,
 )
+from elastic_train.run_state.job_record import JobRecord
 from elastic_train.run_state.lineage import FolderOwner, config_in, owner_of, stored_settings, take_folder
 from elastic_train.storage.store_path import Location, StorePath, location
 
@@ -314,6 +315,7 @@ def resume_notes(
     pruned_folders = {folder.resolve() for folder in pruned}
     return [
         f"the run goes on from {checkpoint.path} (step {checkpoint.info.step} of {config.training.steps})",
+        *([] if names_checkpoint(config, resume) else continuation_notes(checkpoint)),
         *_averaging_notes(config, checkpoint),
         *_interval_notes(config, checkpoint),
         *_schedule_notes(config, checkpoint),

@@ -7,6 +7,7 @@ checkpoints that the earlier run wrote later: a run that went back has abandoned
 from __future__ import annotations
 
 import contextlib
+import json
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -25,8 +26,10 @@ from elastic_train.replica.checkpoint.storage import (
     step_in_name,
     step_of,
 )
-from elastic_train.run_state.lineage import owner_of, owning_run, stored_settings
-from elastic_train.storage.store_path import Location, StorePath, is_url, location
+from elastic_train.run_state.job_record import runs_of
+from elastic_train.run_state.lineage import owner_of, owning_run, run_beside, stored_settings
+from elastic_train.storage.optional_file import read_or_empty
+from elastic_train.storage.store_path import Location, StorePath, StoreRefused, is_url, location
 
 _LISTED = 20
 """How many steps a message lists."""
@@ -47,6 +50,11 @@ def is_checkpoint(resume: Location) -> bool:
     """Return whether the path names one checkpoint, which may be missing or damaged."""
     is_run = isinstance(resume, Path) and holds_run(resume)
     return (resume / MANIFEST).exists() or (step_in_name(resume) is not None and not is_run)
+
+
+def whole_run(resume: Location) -> Location:
+    """Return the newest run of the job whose first folder is ``resume``; any other argument as it is."""
+    return runs_of(resume)[0] if isinstance(resume, Path) else resume
 
 
 def resumed_run(resume: Location) -> Location | None:
@@ -136,6 +144,45 @@ def _inherited_checkpoints(run_dir: Location | None) -> Iterator[StepFolder]:
         if not is_copy(start.checkpoint):
             yield from (other for other in checkpoints_in(start.checkpoint.parent) if other.step < start.step)
         start = earlier
+
+
+def record_continuation(checkpoint: Location, run_dir: Path) -> None:
+    """Note in the folder of a checkpoint's run that the run in ``run_dir`` goes on from it."""
+    if (earlier := run_beside(checkpoint)) is not None:
+        # That folder may be another user's.
+        with contextlib.suppress(OSError), RunFolder(earlier).continuations.open("a", encoding="utf-8") as file:
+            file.write(f"{json.dumps(str(run_dir))}\n")
+
+
+def continuation_notes(checkpoint: Checkpoint) -> list[str]:
+    """Return a note if a run that went on from this checkpoint's run has got further."""
+    if (run := run_beside(checkpoint.path)) is None:
+        return []
+    steps: dict[Path, int] = {}
+    waiting = [run.resolve()]
+    while waiting:
+        for later in set(_continuations_of(waiting.pop())) - steps.keys():
+            waiting.append(later)
+            steps[later] = 0
+            with contextlib.suppress(OSError, StoreRefused):
+                steps[later] = max((step for step, _ in checkpoints_in(checkpoint_folder(later, ""))), default=0)
+    furthest = max(steps, key=steps.__getitem__, default=None)
+    if furthest is None or steps[furthest] <= checkpoint.info.step:
+        return []
+    return [
+        f"this is step {checkpoint.info.step}, but {run} was continued in {furthest}, which has step "
+        f"{steps[furthest]}: name that folder for the newer state"
+    ]
+
+
+def _continuations_of(run_dir: Path) -> Iterator[Path]:
+    for line in read_or_empty(RunFolder(run_dir).continuations).splitlines():
+        with contextlib.suppress(OSError, ValueError, TypeError, RecursionError):
+            later = Path(json.loads(line)).resolve()
+            # It may have been deleted, and another run have its path.
+            began_from = start_of(later).checkpoint
+            if began_from is not None and (earlier := run_beside(began_from)) and earlier.resolve() == run_dir:
+                yield later
 
 
 def format_steps(steps: Iterable[int]) -> str:

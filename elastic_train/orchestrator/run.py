@@ -38,7 +38,7 @@ from elastic_train.orchestrator.resume import (
     resumption,
     without_load_step,
 )
-from elastic_train.orchestrator.resume_candidates import leading_to, resumed_run
+from elastic_train.orchestrator.resume_candidates import leading_to, record_continuation, resumed_run
 from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals, treat_signals_as_ctrl_c
 from elastic_train.orchestrator.scheduler import check_scheduler
 from elastic_train.orchestrator.storage_notes import StorageNotes, flush_last_lines
@@ -51,7 +51,6 @@ from elastic_train.process_setup import (
     stderr_to,
 )
 from elastic_train.release import code_digest, full_version
-from elastic_train.replica.checkpoint.job_record import JobRecord
 from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.replica.log_segments import keep_segments
 from elastic_train.replica.own_code.archive import CODE_FILE
@@ -59,6 +58,7 @@ from elastic_train.replica.startup.fork_folder import server_socket
 from elastic_train.replica.startup.fork_supervisor import ForkSupervisor, rank_modules
 from elastic_train.replica.startup.warm_start import serving_if_slow
 from elastic_train.replica.weights.initial import find_initial_weights
+from elastic_train.run_state.job_record import JobRecord
 from elastic_train.storage.relay import Relay, RelayedLines
 from elastic_train.storage.store_path import Location
 from elastic_train.system_calls import refused_call
@@ -91,6 +91,7 @@ def run(
     resume: Location | None,
     view: View,
     job: JobRecord | None = None,
+    is_scheduled: bool = False,
     code: bytes = b"",
     epochs: float | None = None,
     history: ConfigHistory | None = None,
@@ -102,7 +103,8 @@ def run(
         name: what to call the run.
         run_dir: the run's folder; None makes one below ``job.dump_folder``.
         resume: the run or checkpoint to resume; None starts from new parameters, or from those that the config names.
-        job: the job that the run is part of, if the controller is one.
+        job: the job that the run is part of.
+        is_scheduled: whether a scheduler has started the controller. No user is then there to try again.
         code: the user's modules, from the config's inspection.
         epochs: that the config's steps were counted from.
         history: what the run inherits of earlier changes, and which of its settings it has chosen.
@@ -119,7 +121,9 @@ def run(
         code_digest()
     notes = (*notes, *filter(None, [choose_temporary_folder()]))
     with serving_if_slow():
-        return _check_and_run(config, notes, name, run_dir, resume, view, job, code, epochs, history or ConfigHistory())
+        return _check_and_run(
+            config, notes, name, run_dir, resume, view, job, is_scheduled, code, epochs, history or ConfigHistory()
+        )
 
 
 def _check_and_run(
@@ -130,6 +134,7 @@ def _check_and_run(
     resume: Location | None,
     view: View,
     job: JobRecord | None,
+    is_scheduled: bool,
     code: bytes,
     epochs: float | None,
     history: ConfigHistory,
@@ -145,9 +150,7 @@ def _check_and_run(
     problems, address_notes = try_addresses(addressed)
     if problems:
         raise EnvironmentProblem("\n".join(problems))
-    address_notes += await_lighthouse(
-        config.lighthouse.address, view.show_progress, SystemClock(), is_job=job is not None
-    )
+    address_notes += await_lighthouse(config.lighthouse.address, view.show_progress, SystemClock(), is_job=is_scheduled)
     bypass_proxy(own_hosts(addressed))
     with treat_signals_as_ctrl_c(), ExitStack() as resources:
 
@@ -177,6 +180,8 @@ def _check_and_run(
         start_notes += [*address_notes, *data_notes, *folder_notes, *_code_notes(code, resume)]
         data = dataclasses.replace(data, epochs=epochs)
         run_folder.create(config, name, folder.path, partial(_store_inputs, config, data, code, job))
+        if checkpoint is not None:
+            record_continuation(checkpoint.path, folder.path)
         monarch_env.configure()
         raise_open_file_limit()
         view.start()

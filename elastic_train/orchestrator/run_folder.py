@@ -46,6 +46,16 @@ class RunFolder:
         return self.path / "lighthouse.json"
 
     @property
+    def lock(self) -> Path:
+        """The lock of the job that has this first folder."""
+        return self.path / "lock"
+
+    @property
+    def continuations(self) -> Path:
+        """The folders of the runs that have resumed from this one."""
+        return self.path / "continuations.jsonl"
+
+    @property
     def controller_log(self) -> Path:
         return self.path / "logs" / "controller.log"
 
@@ -169,7 +179,7 @@ def refuse_taken(run_dir: Path | None) -> None:
 
 
 def _taken_error(path: Path) -> EnvironmentProblem:
-    return EnvironmentProblem(f"{path} holds a run already: choose another --run_dir")
+    return EnvironmentProblem(f"{path} holds a run already: choose another --run_dir, or go on with --auto_resume")
 
 
 def _unusable_error(path: Path, error: OSError) -> EnvironmentProblem:

@@ -19,7 +19,6 @@ from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.path_keys import store_schemes
 from elastic_train.data.run_data import DATA_FILE
 from elastic_train.data.tokenization.tokenizer import FOLDER as TOKENIZER
-from elastic_train.replica.checkpoint.job_record import JOB_FILE
 from elastic_train.replica.checkpoint.storage import (
     CONFIG_FILE,
     RUN_FILES,
@@ -29,6 +28,7 @@ from elastic_train.replica.checkpoint.storage import (
     step_in_name,
 )
 from elastic_train.replica.own_code.archive import CODE_FILE
+from elastic_train.run_state.job_record import JOB_FILE
 from elastic_train.run_state.lineage import FolderOwner, owner_of, take_folder
 from elastic_train.storage.store_path import CLIENT_VARIABLES, Location, StorePath, location
 

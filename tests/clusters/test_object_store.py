@@ -14,15 +14,15 @@ import torch
 import torch.distributed.checkpoint as dcp
 
 from elastic_train.config import CheckpointConfig, RunConfig, load_config
+from elastic_train.orchestrator.auto_resume import next_job_run
 from elastic_train.orchestrator.restore import last_checkpoint
 from elastic_train.orchestrator.resume import claim_checkpoint_folder
 from elastic_train.orchestrator.resume_candidates import history
-from elastic_train.orchestrator.scheduler.slurm.controller_job import next_job_run
 from elastic_train.orchestrator.store_runs import publish_run_files
 from elastic_train.replica.checkpoint import completion, retention, storage, tensor_files
 from elastic_train.replica.checkpoint.content import fill
-from elastic_train.replica.checkpoint.job_record import earlier_checkpoint_folders
 from elastic_train.replica.checkpoint.storage import check, step_folders, writes_under_way
+from elastic_train.run_state.job_record import earlier_checkpoint_folders
 from elastic_train.storage import store_path
 from elastic_train.storage.store_path import StoreRefused, location
 from elastic_train.tools.doctor.diagnosis import checks_of, run_checks

@@ -31,7 +31,8 @@ from elastic_train.observe import palette, vocabulary
 from elastic_train.observe.dashboard.access import Access
 from elastic_train.observe.dashboard.page_state import Message, PageState
 from elastic_train.observe.dashboard.prometheus import RunCollector
-from elastic_train.observe.status import find_run
+from elastic_train.observe.status import named_run
+from elastic_train.run_state.job_record import runs_of
 
 logger = logging.getLogger(__name__)
 
@@ -69,6 +70,8 @@ _NEEDS_TOKEN = "the run's token is required: open the page at the printed addres
 _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 _NICE = 10
+_NEXT_RUN_S = 5.0
+"""How often to look for a job's next run."""
 
 
 class Subscribers:
@@ -78,6 +81,7 @@ class Subscribers:
         self._page_state = page_state
         self._queues: set[Messages] = set()
         self._sent_version = 0
+        self._is_readable = True
 
     def join(self) -> Messages:
         """Add a browser and return its queue, which starts with the full state."""
@@ -103,16 +107,15 @@ class Subscribers:
 
     async def poll_log(self) -> None:
         """Poll the log and broadcast the changes."""
-        readable = True
         while True:
             try:
                 self._page_state.read()
-                readable = True
+                self._is_readable = True
             except OSError as error:
                 # The file system may be unavailable only briefly.
-                if readable:
+                if self._is_readable:
                     logger.warning("the run folder cannot be read: %s", error)
-                readable = False
+                self._is_readable = False
             if self._queues and self._sent_version < self._page_state.version:
                 self.broadcast_changes()
             await asyncio.sleep(_POLL_S)
@@ -150,16 +153,21 @@ def make_app(run_dir: Path, access: Access, send_request: SendRequest, clock: Cl
 
 
 class Dashboard:
-    """The request handlers for one run."""
+    """The request handlers for one run, or for the newest of a job."""
 
     def __init__(self, run_dir: Path, access: Access, send_request: SendRequest, clock: Clock) -> None:
-        self._run_dir = run_dir
+        self._named = run_dir
         self._access = access
         self._send_request = send_request
-        self._page_state = PageState(run_dir, clock)
-        self._page_state.read()
-        self._subscribers = Subscribers(self._page_state)
-        self._collector = RunCollector(self._page_state)
+        self._clock = clock
+        self._show(runs_of(run_dir)[0])
+
+    def _show(self, run_dir: Path) -> None:
+        page_state = PageState(run_dir, self._clock)
+        page_state.read()
+        self._run_dir, self._page_state = run_dir, page_state
+        self._subscribers = Subscribers(page_state)
+        self._collector = RunCollector(page_state)
 
     def app(self) -> web.Application:
         """Create the application with its routes and its polling task."""
@@ -221,14 +229,15 @@ class Dashboard:
     async def _stream_updates(self, request: web.Request) -> web.StreamResponse:
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"})
         await response.prepare(request)
-        messages = self._subscribers.join()
+        subscribers = self._subscribers
+        messages = subscribers.join()
         try:
             while (message := await next_message(messages)) is not None:
                 await response.write(message)
         except ConnectionResetError:
             logger.debug("a browser disconnected")
         finally:
-            self._subscribers.leave(messages)
+            subscribers.leave(messages)
         return response
 
     async def _get_options(self, request: web.Request) -> web.StreamResponse:
@@ -253,11 +262,22 @@ class Dashboard:
         return web.json_response(reply, status=200 if reply["ok"] else 409)
 
     async def _poll_log(self, _: web.Application) -> AsyncIterator[None]:
-        task = asyncio.ensure_future(self._subscribers.poll_log())
+        task = asyncio.ensure_future(self._follow_job())
         yield
         task.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await task
+
+    async def _follow_job(self) -> None:
+        while True:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._subscribers.poll_log(), _NEXT_RUN_S)
+            with contextlib.suppress(OSError):
+                if (newest := runs_of(self._named)[0]) != self._run_dir:
+                    earlier = self._subscribers
+                    self._show(newest)
+                    # The browsers reconnect, and get the full state.
+                    earlier.dismiss()
 
     async def _end_streams(self, _: web.Application) -> None:
         """Send the run's last events, which may have just been written, and end the streams."""
@@ -336,7 +356,7 @@ def serve(
     Raises:
         EnvironmentProblem: there is no run, or the port cannot be used.
     """
-    folder = find_run(run_dir)
+    folder = named_run(run_dir)
     # On a machine that trains, training comes first.
     os.nice(_NICE)
     access = Access.create(folder, host)

@@ -10,7 +10,6 @@
 - ``completion``: writes the manifest, which makes the files a checkpoint
 - ``manifest_file``: a checkpoint's metadata, and the sizes and checksums of its files
 - ``retention``: deletes old checkpoints
-- ``job_record``: marks the runs of one job, whose checkpoints are pruned together
 - ``disk_space``: whether a checkpoint fits on its disk
 - ``storage``: finds and verifies checkpoints
 """

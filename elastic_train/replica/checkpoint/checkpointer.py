@@ -21,7 +21,6 @@ from elastic_train.diloco.engine import OuterSync, Sync
 from elastic_train.replica.checkpoint.content import copy_full_state, copy_parameters, estimated_bytes
 from elastic_train.replica.checkpoint.disk_space import room_warning
 from elastic_train.replica.checkpoint.host_copies import HostCopies
-from elastic_train.replica.checkpoint.job_record import earlier_checkpoint_folders
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
 from elastic_train.replica.checkpoint.storage import (
     CONFIG_FILE,
@@ -36,6 +35,7 @@ from elastic_train.replica.checkpoint.writer import STALL_S, CheckpointWriter
 from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.rank_context import RankContext
 from elastic_train.replica.training_state import TrainingState
+from elastic_train.run_state.job_record import earlier_checkpoint_folders
 
 logger = logging.getLogger(__name__)
 

@@ -26,7 +26,7 @@ def trained(tmp_path, monkeypatch) -> list[Loaded]:
     """The configs and notes with which `run` would have trained."""
     runs = []
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(train_commands, "_train", lambda loaded, *_, verbose: runs.append(loaded) or 0)
+    monkeypatch.setattr(train_commands, "_train", lambda loaded, *_, **__: runs.append(loaded) or 0)
     return runs
 
 

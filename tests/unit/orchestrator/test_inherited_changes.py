@@ -60,7 +60,7 @@ def start(call, monkeypatch, in_tmp_path):
     """Runs a command up to the training. Returns None if it does not train."""
     started: list[Run] = []
 
-    def train(loaded, history, name, run_dir, resume, job=None, *, verbose):
+    def train(loaded, history, name, run_dir, resume, job=None, **_):
         started.append(Run(loaded, history, run_dir))
         run_dir.mkdir(exist_ok=True)
         (run_dir / "events.jsonl").touch()

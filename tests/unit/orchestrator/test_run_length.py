@@ -61,7 +61,7 @@ def start(call, monkeypatch):
     """Runs a command up to the training, and returns what that would get. The run's folder gets its stored files."""
     started = []
 
-    def train(loaded, history, name, run_dir, resume, job=None, *, verbose):
+    def train(loaded, history, name, run_dir, resume, job=None, **_):
         started.append(loaded)
         if run_dir is not None:
             run_dir.mkdir(exist_ok=True)

@@ -8,8 +8,9 @@ from fsspec.implementations.memory import MemoryFileSystem
 from elastic_train.cli.model_commands import _run_and_step
 from elastic_train.config import CheckpointConfig, EnvironmentProblem, RunConfig, TrainingConfig, to_toml
 from elastic_train.orchestrator import resume
+from elastic_train.orchestrator.auto_resume import next_job_run
 from elastic_train.orchestrator.resume_candidates import resumed_run
-from elastic_train.orchestrator.scheduler.slurm.controller_job import _resolve_resume, next_job_run
+from elastic_train.orchestrator.scheduler.slurm.controller_job import _resolve_resume
 from elastic_train.replica.checkpoint.completion import finish
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
 from elastic_train.replica.checkpoint.storage import RUN_FILES

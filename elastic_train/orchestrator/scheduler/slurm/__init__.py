@@ -4,5 +4,5 @@
 - ``sbatch_script``: writes the jobs' scripts, with their containers
 - ``commands``: runs sbatch, scontrol, scancel and sinfo, and parses their output
 - ``site_defaults``: keeps a site's variables and a user's defaults out of the jobs
-- ``controller_job``: submits and requeues the controller's job, and finds the run that it resumes
+- ``controller_job``: submits and requeues the controller's job
 """

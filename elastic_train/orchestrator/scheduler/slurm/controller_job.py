@@ -1,26 +1,24 @@
 """Submits the controller itself as a SLURM job, and requeues it.
 
-Each execution of the job is a run with its own folder. It resumes from the checkpoint of an earlier one.
+Each execution of the job is a run with its own folder, which ``orchestrator.auto_resume`` finds.
 """
 
 from __future__ import annotations
 
 import contextlib
-import itertools
 import logging
 import os
 import re
 import signal
 import sys
 from collections.abc import Collection
-from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-from elastic_train import runtime
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
 from elastic_train.config.scheduler.slurm_checks import save_margin_s
 from elastic_train.orchestrator import run_folder
+from elastic_train.orchestrator.auto_resume import JobRun
 from elastic_train.orchestrator.inherited_changes import inherit
 from elastic_train.orchestrator.resume import (
     names_checkpoint,
@@ -29,17 +27,15 @@ from elastic_train.orchestrator.resume import (
     toml_without,
     without_load_step,
 )
-from elastic_train.orchestrator.resume_candidates import checkpoint_folder, resumed_run
+from elastic_train.orchestrator.resume_candidates import checkpoint_folder, whole_run
 from elastic_train.orchestrator.run_length import likely_checkpoint
 from elastic_train.orchestrator.scheduler import check_scheduler
 from elastic_train.orchestrator.scheduler.queue import JobRefused, QueueUnreachable
 from elastic_train.orchestrator.scheduler.slurm import commands
 from elastic_train.orchestrator.scheduler.slurm.sbatch_script import TIME_IS_UP, controller_script
 from elastic_train.orchestrator.scheduler.slurm.site_defaults import job_environment, without_gpus
-from elastic_train.orchestrator.store_runs import find_job_on_store, refuse_ambiguous, require_store
-from elastic_train.replica.checkpoint.job_record import JobRecord, job_of
-from elastic_train.replica.checkpoint.storage import RUN_FILES, has_resumable
-from elastic_train.run_state.lineage import owner_of
+from elastic_train.orchestrator.store_runs import refuse_ambiguous, require_store
+from elastic_train.replica.checkpoint.storage import has_resumable
 from elastic_train.storage.store_path import Location, StorePath
 
 logger = logging.getLogger(__name__)
@@ -130,6 +126,7 @@ def _resolve_resume(
     if resume is None:
         refuse_step_without_run(config)
     elif names_checkpoint(config, resume):
+        resume = whole_run(resume)
         likely = likely_checkpoint(config, resume)
         changed = config if likely is None else inherit(config, likely.info, overriding).config
         resume = resumption(changed, resume).checkpoint.path
@@ -179,80 +176,6 @@ def _require_slurm(config: RunConfig) -> None:
         raise ConfigError(
             f'elastic-train submit needs scheduler.kind = "slurm", not "{kind}": use elastic-train {command}'
         )
-
-
-@dataclass(frozen=True, kw_only=True)
-class JobRun:
-    """One run of the job."""
-
-    run_dir: Path
-    resume: Location | None
-    """The run or checkpoint that it resumes."""
-    resumes_own: bool
-    """Whether that is a run of this job."""
-    job: JobRecord
-    previous: Location | None
-    """Folder of the job's latest run before it."""
-
-
-def next_job_run(run_dir: Path, resume: Location | None, folder_name: str) -> JobRun:
-    """Return the job's next run.
-
-    Args:
-        run_dir: folder of the first run; later ones append a number to its name. Other runs' folders are skipped.
-        resume: what to resume if no run of this job has left a checkpoint.
-        folder_name: ``checkpoint.folder``.
-    """
-    job_id, earlier = _runs_of_job(run_dir, resume)
-    numbers = itertools.count(max(earlier, default=0) + 1)
-    upcoming = next(path for number in numbers if not run_folder.holds_run(path := _numbered(run_dir, number)))
-    runs = [earlier[number] for number in sorted(earlier, reverse=True)]
-    folders: dict[Location, Location] = {run: checkpoint_folder(run, folder_name) for run in runs}
-    if (stored := find_job_on_store(folder_name, run_dir)) is not None and (not earlier or stored.id == job_id):
-        # The run folders may have gone with their machines.
-        job_id, folders = stored.id, {folder / RUN_FILES: folder for folder in stored.folders}
-    # The user may have deleted a folder, and another run have taken its path.
-    folders = {run: path for run, path in folders.items() if (owner := owner_of(path)) is None or owner.job == job_id}
-    to_prune = {
-        run.name if isinstance(run, Path) else run.parent.key: str(folder).removeprefix(f"{run}/")
-        for run, folder in folders.items()
-        if folder.is_dir() and any(folder.iterdir())
-    }
-    resumable_run = next((run for run, folder in folders.items() if has_resumable(folder)), None)
-    return JobRun(
-        run_dir=upcoming,
-        resume=resumable_run or resume,
-        resumes_own=resumable_run is not None,
-        job=JobRecord(id=job_id, earlier=to_prune, first=str(run_dir.resolve())),
-        previous=runs[0] if runs else next(iter(folders), None),
-    )
-
-
-class _EarlierRuns(NamedTuple):
-    job_id: str
-    run_dirs: dict[int, Path]
-    """By the run's number. The user may have deleted some."""
-
-
-def _runs_of_job(first: Path, resume: Location | None) -> _EarlierRuns:
-    if not run_folder.holds_run(first):
-        return _EarlierRuns(runtime.token_hex(8), {})
-    numbered = re.compile(rf"{re.escape(first.name)}-([2-9]|[1-9][0-9]+)")
-    folders = {int(match[1]): path for path in first.parent.iterdir() if (match := numbered.fullmatch(path.name))}
-    records = {number: job_of(path) for number, path in (folders | {1: first}).items() if run_folder.holds_run(path)}
-    job_id = first.name if records[1] is None else records[1].id
-    resumed = None if resume is None else resumed_run(resume)
-
-    def belongs(path: Path, record: JobRecord | None) -> bool:
-        # A job that began with an earlier release has no records. Its runs are resumed, but never pruned.
-        return record.id == job_id if record is not None else records[1] is None and path.resolve() != resumed
-
-    run_dirs = {n: _numbered(first, n) for n, record in records.items() if belongs(_numbered(first, n), record)}
-    return _EarlierRuns(job_id, run_dirs)
-
-
-def _numbered(first: Path, number: int) -> Path:
-    return first if number == 1 else first.with_name(f"{first.name}-{number}")
 
 
 class TimeLimit:

@@ -9,13 +9,13 @@ import torch
 
 from elastic_train import runtime
 from elastic_train.peer_ckpt.snapshot import Snapshot
-from elastic_train.replica.checkpoint.job_record import earlier_checkpoint_folders
 from elastic_train.replica.checkpoint.retention import spare
 from elastic_train.replica.checkpoint.storage import checkpoints_in, is_resumable, run_files
 from elastic_train.replica.engines.builder import LoopCallbacks
 from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.rank_context import RankContext
 from elastic_train.replica.training_state import TrainingState, load_moments, moments
+from elastic_train.run_state.job_record import earlier_checkpoint_folders
 from elastic_train.storage.store_path import location
 
 

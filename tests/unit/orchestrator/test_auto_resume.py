@@ -1,4 +1,4 @@
-"""The successive runs of a controller's job: their folders, checkpoints and requeueing."""
+"""The successive runs of a job: their folders and checkpoints, and what the commands make of them."""
 
 import json
 import os
@@ -11,17 +11,18 @@ import pytest
 
 from elastic_train import cli
 from elastic_train.cli import train_commands
-from elastic_train.config import CheckpointConfig, RunConfig, SchedulerConfig, to_toml
-from elastic_train.config.scheduler.slurm_schema import SlurmConfig
+from elastic_train.cli.model_commands import _run_and_step
+from elastic_train.config import CheckpointConfig, RunConfig, to_toml
+from elastic_train.config.live import ConfigHistory
+from elastic_train.observe.status import find_run, read_run_state
+from elastic_train.orchestrator.auto_resume import next_job_run
 from elastic_train.orchestrator.resume import claim_checkpoint_folder
-from elastic_train.orchestrator.scheduler.queue import JobRefused, QueueUnreachable
-from elastic_train.orchestrator.scheduler.slurm import commands
-from elastic_train.orchestrator.scheduler.slurm.controller_job import TimeLimit, next_job_run, requeue
+from elastic_train.orchestrator.resume_candidates import continuation_notes, record_continuation
 from elastic_train.replica.checkpoint.completion import finish
-from elastic_train.replica.checkpoint.job_record import earlier_checkpoint_folders
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
-from elastic_train.replica.checkpoint.storage import step_folders, step_in_name
+from elastic_train.replica.checkpoint.storage import check, step_folders, step_in_name
 from elastic_train.replica.checkpoint.unfinished import staging_folder
+from elastic_train.run_state.job_record import earlier_checkpoint_folders
 
 FACTS = CheckpointInfo(step=20, outer_step=1, state_hash="a", full=True, origin={})
 
@@ -192,7 +193,7 @@ def test_the_named_step_holds_until_the_job_has_a_checkpoint(tmp_path, monkeypat
     (given / "config.toml").write_text("[diloco]\nouter_lr = 0.321\n", encoding="utf-8")
     began = []
 
-    def train(loaded, history, name, run_dir, resume, job, verbose):
+    def train(loaded, history, name, run_dir, resume, job, **_):
         began.append((resume.name, loaded.config.checkpoint.load_step, loaded.config.diloco.outer_lr))
         assert "as in the resumed run: diloco.outer_lr = 0.321" in "".join(loaded.notes)
         job.write(create_run(run_dir))
@@ -215,56 +216,6 @@ def restored_signals():
     yield
     for number, handler in kept.items():
         signal.signal(number, handler)
-
-
-def test_the_time_limit_signal_raises_sigterm(restored_signals, monkeypatch) -> None:
-    monkeypatch.delenv("SLURM_JOB_ID", raising=False)
-    ended: list[int] = []
-    signal.signal(signal.SIGTERM, lambda number, frame: ended.append(number))
-    limit = TimeLimit()
-    limit.listen()
-    os.kill(os.getpid(), signal.SIGTERM)
-    assert not limit.is_over()
-    os.kill(os.getpid(), signal.SIGUSR1)
-    assert limit.is_over()
-    assert ended == [signal.SIGTERM, signal.SIGTERM]
-
-
-def test_preemption_counts_as_the_time_limit(monkeypatch) -> None:
-    monkeypatch.setenv("SLURM_JOB_ID", "5")
-    answers: list[bool | Exception] = [True, False, QueueUnreachable("away")]
-
-    def is_preempted(job: str) -> bool:
-        assert job == "5"
-        answer = answers.pop(0)
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
-
-    monkeypatch.setattr(commands, "is_preempted", is_preempted)
-    assert [TimeLimit().is_over() for _ in range(3)] == [True, False, False]
-
-
-def test_a_job_is_requeued_only_with_a_checkpoint(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setenv("SLURM_JOB_ID", "5")
-    queued: list[str] = []
-    monkeypatch.setattr(commands, "requeue", queued.append)
-    once = RunConfig(scheduler=SchedulerConfig(kind="slurm", slurm=SlurmConfig(controller_requeue=False)))
-    job_run = next_job_run(tmp_path / "run", None, "checkpoint")
-    create_run(job_run.run_dir)
-    assert "there is no checkpoint" in requeue(RunConfig(), job_run)
-    save(job_run.run_dir)
-    assert "controller_requeue = false" in requeue(once, job_run)
-    assert queued == []
-    assert "is queued again" in requeue(RunConfig(), job_run)
-    assert "is queued again" in requeue(RunConfig(), next_job_run(job_run.run_dir, None, "checkpoint"))
-    assert queued == ["5", "5"]
-
-    def refuse(job: str) -> None:
-        raise JobRefused("Requested operation is presently disabled")
-
-    monkeypatch.setattr(commands, "requeue", refuse)
-    assert requeue(RunConfig(), job_run) == "the job is not queued again: Requested operation is presently disabled"
 
 
 @pytest.mark.parametrize(
@@ -293,7 +244,7 @@ def test_a_finished_run_is_not_trained_again(
         save(latest, replace(FACTS, step=step))
     trained = []
     monkeypatch.setattr(
-        train_commands, "_train", lambda loaded, history, name, run_dir, *_, verbose: trained.append(run_dir) or 0
+        train_commands, "_train", lambda loaded, history, name, run_dir, *_, **__: trained.append(run_dir) or 0
     )
 
     with pytest.raises(SystemExit) as ended:
@@ -302,3 +253,173 @@ def test_a_finished_run_is_not_trained_again(
     assert ended.value.code == 0
     assert trained == ([tmp_path / "run-7-3"] if trains else [])
     assert (f"{latest} has trained this config" in capsys.readouterr().out) != trains
+
+
+def log(run_dir, *events):
+    with (run_dir / "events.jsonl").open("a") as file:
+        file.writelines(json.dumps({"t": 1.0, "seq": seq} | event) + "\n" for seq, event in enumerate(events))
+
+
+class Command:
+    """`run`, with a controller that only leaves its folder, and the checkpoints that a test names."""
+
+    def __init__(self, folder, monkeypatch):
+        self.config, self.run_dir = folder / "mine.toml", folder / "run"
+        self.config.write_text("[training]\nsteps = 40\n[checkpoint]\nenable = true\n")
+        monkeypatch.setattr(train_commands, "_train", self._train)
+
+    def __call__(self, *flags, saves=(), succeeds=False, during=lambda: None, info=FACTS, auto=True, code=0):
+        """Return the names of the new run's folder and of what it resumed; None if nothing was started."""
+        self._saves, self._succeeds, self._during, self._info, self.began = saves, succeeds, during, info, None
+        with pytest.raises(SystemExit) as ended:
+            cli.main(["run", str(self.config), "--run_dir", str(self.run_dir), *["--auto_resume"] * auto, *flags])
+        assert ended.value.code == code
+        return self.began
+
+    def _train(self, loaded, history, name, run_dir, resume, job, **_):
+        self.loaded = loaded
+        config, _ = claim_checkpoint_folder(loaded.config, create_run(run_dir), resume, job)
+        (run_dir / "config.toml").write_text(to_toml(config))
+        if job:
+            job.write(run_dir)
+        log(run_dir, {"event": "run_started", "replicas": 1, "steps": config.training.steps})
+        for step in self._saves:
+            (staging := run_dir / config.checkpoint.folder / "staging").mkdir(parents=True)
+            is_full = step < config.training.steps or not config.checkpoint.last_save_model_only
+            finish(staging, replace(self._info, step=step, outer_step=step, full=is_full), keep=0)
+        if self._succeeds:
+            log(run_dir, {"event": "run_finished", "status": "succeeded"})
+        self._during()
+        self.began = run_dir.name, resume and resume.name
+        return 0
+
+
+@pytest.fixture
+def command(tmp_path, monkeypatch):
+    return Command(tmp_path, monkeypatch)
+
+
+def test_the_same_command_starts_goes_on_and_ends(command, capsys):
+    assert command() == ("run", None)
+    assert command(saves=[10, 20]) == ("run-2", None)
+    assert f"{command.run_dir} has left no checkpoint, so the run starts again at step 0" in command.loaded.notes
+    assert command() == ("run-3", "run-2")
+    assert command(saves=[30, 40], succeeds=True) == ("run-4", "run-2")
+    assert command() is None
+    assert command("--dry_run") is None
+    assert capsys.readouterr().out.count("run-4 has trained this config to its last step") == 2
+
+
+def test_the_first_folder_stands_for_the_whole_job(command, tmp_path):
+    command(saves=[10])
+    command(saves=[20])
+    command()
+    # Killed before its first event.
+    shutil.copy(tmp_path / "run" / "job.json", create_run(tmp_path / "run-4"))
+    log(create_run(tmp_path / "run-5"), {"event": "run_started", "replicas": 1})
+
+    assert find_run(tmp_path / "run") == tmp_path / "run-3"
+    assert find_run(tmp_path / "run-2") == tmp_path / "run-2"
+    assert _run_and_step(tmp_path / "run", None) == (tmp_path / "run-2", None)
+    assert _run_and_step(tmp_path / "run", 10) == (tmp_path / "run", 10)
+    command.run_dir = tmp_path / "branch"
+    assert command("--resume", str(tmp_path / "run"), auto=False) == ("branch", "run-3")
+
+
+@pytest.mark.parametrize("is_absolute", [False, True])
+def test_a_plain_run_becomes_a_job_without_its_numbered_neighbor(command, tmp_path, is_absolute):
+    flags = ["--checkpoint.folder", str(tmp_path / "shared")] * is_absolute
+    command(*flags, saves=[10], auto=False)
+    save(create_run(tmp_path / "run-2"), replace(FACTS, step=30))
+
+    assert command(*flags) == ("run-3", "run")
+    assert command(*flags, saves=[20]) == ("run-4", "run")
+    assert command(*flags) == ("run-5", "run-4")
+    assert find_run(tmp_path / "run") == tmp_path / "run-5"
+
+
+def test_a_kill_after_the_last_checkpoint_leaves_a_run_that_has_succeeded(command):
+    command(saves=[40])
+    assert read_run_state(command.run_dir).status == "running"
+
+    assert command() is None
+
+    run_state = read_run_state(command.run_dir)
+    assert (run_state.status, run_state.inner_step, run_state.checkpoint.inner_step) == ("succeeded", 40, 40)
+
+
+def test_an_export_that_a_kill_has_cut_short_is_made_once(command, monkeypatch):
+    monkeypatch.setattr(train_commands, "write_weights", lambda run, out: out.mkdir() or [])
+    command("--checkpoint.last_save_in_hf", saves=[40], succeeds=True)
+    for name in ("logs", ".hf.writing-7"):
+        (command.run_dir / name).mkdir()
+
+    assert [command("--checkpoint.last_save_in_hf") for _ in range(2)] == [None, None]
+    assert [path.name for path in command.run_dir.glob("*hf*")] == ["hf"]
+
+
+@pytest.mark.parametrize("saves", [[20, 40], [40]])
+def test_a_finished_run_goes_on_if_it_is_to_be_longer_and_never_from_step_0(command, saves):
+    command(saves=saves, succeeds=True)
+    assert command("--training.steps", "30") is None
+    assert command("--training.steps", "50") == ("run-2", "run")
+
+
+def test_what_the_live_run_has_changed_outlasts_the_same_flags_but_not_new_ones(command):
+    changed = replace(FACTS, history=ConfigHistory(changes={"training.steps": (60, 30)}))
+    command("--training.steps", "60", saves=[20], info=changed)
+    command("--training.steps", "70")
+    assert command.loaded.config.training.steps == 70
+    command("--training.steps", "60", saves=[30], info=changed, succeeds=True)
+    assert command.loaded.config.training.steps == 30
+    assert command("--training.steps", "60") is None
+
+
+def test_the_named_step_holds_only_until_there_is_a_newer_one(command, tmp_path):
+    command(saves=[10, 20], auto=False)
+    command.run_dir, flags = tmp_path / "branch", ("--resume", str(command.run_dir), "--checkpoint.load_step", "10")
+    assert (command(*flags, saves=[15]), command.loaded.config.checkpoint.load_step) == (("branch", "run"), 10)
+    assert (command(*flags), command.loaded.config.checkpoint.load_step) == (("branch-2", "branch"), -1)
+    assert command("--checkpoint.load_step", "10", code=2) is None
+
+
+def test_a_second_command_is_refused_while_the_first_trains(command, capsys):
+    def give_again():
+        with pytest.raises(SystemExit, match="2"):
+            cli.main(["run", str(command.config), "--run_dir", str(command.run_dir), "--auto_resume"])
+
+    assert command(during=give_again) == ("run", None)
+    assert f"is being trained already, by process {os.getpid()} on " in capsys.readouterr().err
+    assert command() == ("run-2", None)
+
+
+def test_auto_resume_needs_a_folder(capsys):
+    with pytest.raises(SystemExit, match="2"):
+        cli.main(["run", "llama3_tiny", "--auto_resume"])
+    assert "--auto_resume needs --run_dir" in capsys.readouterr().err
+
+
+def test_a_checkpoint_names_the_continuation_that_has_got_furthest(tmp_path):
+    def continue_in(name, checkpoint, step):
+        run_dir = create_run(tmp_path / name)
+        (run_dir / "config.toml").write_text(to_toml(RunConfig()))
+        log(run_dir, {"event": "run_resumed", "path": str(checkpoint), "inner_step": 0, "outer_step": 0})
+        record_continuation(checkpoint, run_dir)
+        save(run_dir, replace(FACTS, step=step))
+        return run_dir / "checkpoint" / f"step-{step}"
+
+    save(create_run(tmp_path / "mix"))
+    first = check(tmp_path / "mix" / "checkpoint" / "step-20")
+    continue_in("back", first.path, 20)
+    assert continuation_notes(first) == []
+    last = continue_in("third", continue_in("second", first.path, 30), 40)
+    with (tmp_path / "mix" / "continuations.jsonl").open("a") as file:
+        file.write('7\n"torn')
+
+    (note,) = continuation_notes(first)
+
+    assert f"was continued in {tmp_path / 'third'}, which has step 40" in note
+    assert continuation_notes(check(last)) == []
+    shutil.rmtree(tmp_path / "second")
+    save(create_run(tmp_path / "second"), replace(FACTS, step=90))
+    assert continuation_notes(first) == []

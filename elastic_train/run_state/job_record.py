@@ -1,16 +1,21 @@
-"""``job.json``: marks a run's folder as one of a job, so that ``checkpoint.keep_latest_k`` holds across its requeues.
+"""``job.json``: marks a run's folder as one of a job, which is all runs that one repeated command has started.
 
-A folder's name proves nothing: ``run-2`` may be another user's run. Only a folder with the job's id is ever pruned.
+A job's first run has the folder that the command names, and the later ones append -2, -3 and so on to that name. The
+first folder stands for the whole job, and ``checkpoint.keep_latest_k`` holds across its runs.
+
+A folder's name proves nothing: ``run-2`` may be another user's run. Only a folder with the job's id is shown or pruned.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import json
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from elastic_train.events import each_record
 from elastic_train.run_state.lineage import owner_of
 from elastic_train.storage.atomic_file import write_atomically
 from elastic_train.storage.store_path import Location, StorePath, location
@@ -54,6 +59,34 @@ def job_of(run_dir: Location) -> JobRecord | None:
         return JobRecord(id=str(content["id"]), earlier=earlier, first=str(content.get("first", "")))
     except (OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError):
         return None
+
+
+def numbered(first: Path, number: int) -> Path:
+    """Return the folder of a job's run with that number."""
+    return first if number == 1 else first.with_name(f"{first.name}-{number}")
+
+
+def numbered_folders(first: Path) -> dict[int, Path]:
+    """Return the paths that are named like runs of that job, by number."""
+    pattern = re.compile(rf"{re.escape(first.name)}-([2-9]|[1-9][0-9]+)")
+    later = {int(match[1]): path for path in first.parent.iterdir() if (match := pattern.fullmatch(path.name))}
+    return {1: first} | later
+
+
+def runs_of(run_dir: Path) -> list[Path]:
+    """Return the runs that a folder stands for, newest first: itself, and for a job's first all later ones."""
+    if (job := job_of(run_dir)) is None:
+        return [run_dir]
+    try:
+        folders = numbered_folders(run_dir)
+    except PermissionError:
+        return [run_dir]
+    later = (folders[number] for number in sorted(folders, reverse=True)[:-1])
+    return [*(path for path in later if (other := job_of(path)) and other.id == job.id and _has_begun(path)), run_dir]
+
+
+def _has_begun(run_dir: Path) -> bool:
+    return any(event["event"] == "run_started" for event in each_record(run_dir / "events.jsonl"))
 
 
 def earlier_checkpoint_folders(run_dir: Path, files: Location | None = None) -> list[Location]:
