@@ -59,6 +59,13 @@ groups:
           summary: "Replica {{ $labels.replica }} has been out of the averaging for 30 minutes."
           runbook: docs/operations.md#alerts
 
+      - alert: ElasticTrainReplicaSlow
+        expr: increase(elastic_train_slowdowns_total[1h]) > 0 and elastic_train_up == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "A replica of the run at {{ $labels.instance }} has become slow within the last hour."
+          runbook: docs/operations.md#alerts
+
       - alert: ElasticTrainReplicaRetired
         expr: elastic_train_replica_retired == 1 and ignoring (replica) elastic_train_up == 1
         labels: {severity: warning}

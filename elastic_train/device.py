@@ -6,6 +6,7 @@ ROCm appears as ``torch.cuda``, and torch calls its collective library (RCCL) "n
 from __future__ import annotations
 
 import os
+import re
 import resource
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
@@ -18,6 +19,7 @@ from typing import Any, Literal
 import torch
 
 from elastic_train.machine_limits import usable_memory
+from elastic_train.storage.optional_file import read_or_empty
 
 Kind = Literal["cpu", "cuda", "rocm"]
 
@@ -75,6 +77,15 @@ def fork_has_device(expected: Device) -> bool:
     visible = os.environ.get("HIP_VISIBLE_DEVICES" if expected.kind == "rocm" else "CUDA_VISIBLE_DEVICES")
     # The driver could have read the variable before the fork, when it had another value.
     return expected.kind == "cpu" or visible is None or torch.cuda.device_count() == len(visible.split(","))
+
+
+def describe_hardware(device: torch.device) -> str:
+    """Return a text that is the same for ranks that should be equally fast."""
+    if device.type != "cpu":
+        return torch.cuda.get_device_name(device)
+    model = re.search(rb"model name\s*: (.+)", read_or_empty(Path("/proc/cpuinfo")))
+    name = model[1].decode(errors="replace") if model else "CPU"
+    return f"{name}, {torch.backends.cpu.get_cpu_capability()}, {torch.get_num_threads()} threads"
 
 
 def numa_node_of(device: torch.device, buses: Path = Path("/sys/bus/pci/devices")) -> int | None:

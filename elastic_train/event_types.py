@@ -93,6 +93,7 @@ _RUN = {
             "fences": "their `fenced` events",
             "spikes": "their spikes of the loss",
             "splits": "how often they had two models",
+            "troubled_hosts": "each `host` with its `failures` by cause, and how often it was `slow`",
         },
         console=("before the resume",),
     ),
@@ -126,6 +127,22 @@ _RUN = {
         console=("all replicas restore the checkpoint",),
         remedy="If [no replica was left](recovery.md#when-no-replica-is-left), read the failures before it. A "
         "shorter `checkpoint.interval` loses less.",
+    ),
+    "run_went_back": EventType(
+        'with `recovery.on_spike = "go_back"`, the run gives up the steps since that checkpoint, and will skip their '
+        "data; `run_restored` follows",
+        {
+            "cause": "`loss_spike` or `non_finite`",
+            "outer_step": "",
+            "inner_step": "",
+            "path": "",
+            "step": "that the run had reached",
+            "steps": "whose data it skips, beyond what it has skipped there before",
+            "tokens": "of that data, before rounding up to a whole sample in each shard",
+            "sources": "`name` and `tokens` of each",
+        },
+        console=("the run goes back to step",),
+        remedy="If it [happens often](recovery.md#going-back-by-itself), lower `optimizer.lr`, or clean the data.",
     ),
     "syncs_lost": EventType(
         "with DiLoCo, all replicas that had the last syncs have died, and a late one has made the first of them anew; "
@@ -246,7 +263,7 @@ _REPLICA = {
     ),
     "first_step": EventType(
         "an incarnation has done its first inner step",
-        {"inner_step": "", "device": "`cpu`, `cuda` or `rocm`"},
+        {"inner_step": "", "device": "`cpu`, `cuda` or `rocm`", "hardware": "the model of the GPU or CPU"},
         console=("trains again",),
     ),
     "failure_detected": EventType(
@@ -266,6 +283,20 @@ _REPLICA = {
         },
         console=("failed",),
         remedy="Look up its [cause](#causes).",
+    ),
+    "replica_slow": EventType(
+        "its steps have been [clearly slow](recovery.md#a-sick-host) for a while; again only after it has recovered",
+        {
+            "rank": "that holds the others up, if that can be told",
+            "host": "of that rank, or the replica's only one",
+            "hosts": "that may be at fault: that one, or all of the replica",
+            "step": "",
+            "step_tps": "tokens per second of one rank during its steps",
+            "usual_tps": "what it was compared with",
+            "than": "`peers` on the same kind of hardware, or its own `past`",
+        },
+        console=("is slow",),
+        remedy='Look at that host. `elastic-train drain` moves the replica, and so does `recovery.on_slow = "move"`.',
     ),
     "wait_started": EventType(
         "a rank, or its replica before it has ranks, has waited for some seconds for something outside the replica, "
@@ -301,7 +332,7 @@ _REPLICA = {
     ),
     "successor_requested": EventType(
         "it will move, and trains on while other hosts are asked for",
-        {"reason": "`drain`, `host` if one of its hosts is to be emptied, or `time_limit`"},
+        {"reason": "`drain`, `host` if one of its hosts is to be emptied, `time_limit`, or `slow`"},
         console=("trains on until its successor is ready",),
     ),
     "successor_started": EventType(
@@ -309,6 +340,9 @@ _REPLICA = {
         "once this one has ended, with the times at which they happened",
         {"hosts": ""},
         console=("its successor starts on",),
+    ),
+    "successor_withdrawn": EventType(
+        "it was to move because it was slow, and has recovered before other hosts came", console=("stays on its hosts",)
     ),
     "replica_retired": EventType(
         "it was given up",
@@ -588,6 +622,11 @@ CAUSE_TYPES: Mapping[str, CauseType] = MappingProxyType(
             "If `error` says that it was killed on its way out, set `recovery.preemption_grace_s` below the "
             "scheduler's grace period.",
         ),
+        "unhealthy": CauseType(
+            "`recovery.health_check` has failed on one of its hosts",
+            "gets another host",
+            "`error` has the check's last line of output. If all hosts fail it, try the command there by hand.",
+        ),
         "start_timeout": CauseType(
             "its processes did not start within `recovery.start_hang_timeout_s`",
             "restarts in place",
@@ -611,6 +650,11 @@ CAUSE_TYPES: Mapping[str, CauseType] = MappingProxyType(
             "takes a peer's state in place, and restarts if that does not help",
             "If all replicas have it, the training diverges: lower `optimizer.lr` or `diloco.outer_lr`, and "
             "resume from an earlier checkpoint.",
+        ),
+        "loss_spike": CauseType(
+            'the loss has stayed high, with `recovery.on_spike = "go_back"`; this is a cause of the whole run',
+            "goes back to a checkpoint with all others",
+            "If this ends the run, skipping data has not helped: resume with a lower `optimizer.lr`.",
         ),
         "outlier": CauseType(
             "its parameters are finite, but moved [far more](recovery.md#bad-updates) than its peers' and than in "

@@ -322,6 +322,14 @@ def _is_source(value: Any) -> bool:
 
 
 _SOURCE_FIELDS = ("tokens", "epochs", "planned_epochs", "loss")
+
+
+def _is_troubled_host(value: object) -> bool:
+    if not (isinstance(value, dict) and isinstance(value.get("failures"), dict)):
+        return False
+    return _is_text(value.get("host")) and all(map(_is_count, [value.get("slow"), *value["failures"].values()]))
+
+
 _LOSS_POINT_FIELDS = (
     "outer_step",
     "inner_step",
@@ -335,7 +343,7 @@ _LOSS_POINT_FIELDS = (
 _is_count = _integer(0, 2**63 - 1)
 _is_slot = _integer(0, REPLICA_LIMIT - 1)
 _is_time = _number(0, 1e10)
-_MEASURES = ("loss", "usual_loss", "grad_norm", "lr", "tps", "tflops", "mfu")
+_MEASURES = ("loss", "usual_loss", "grad_norm", "lr", "tps", "step_tps", "usual_tps", "tflops", "mfu")
 _REQUIRED = {"events.jsonl": ("t", "event"), "metrics.jsonl": ("t", "replica", "step")}
 
 _NAMES_BY_CHECK: Mapping[Check, str] = {
@@ -347,7 +355,7 @@ _NAMES_BY_CHECK: Mapping[Check, str] = {
     _number(-3.5e38, 3.5e38): " ".join(_MEASURES),
     # A finite update may have a norm beyond the range of float32.
     _number(0, math.inf): "norm usual_norm",
-    _is_count: "seq first_rank pid restarts live steps tokens tokens_before all_tokens bytes step_tokens "
+    _is_count: "seq slowest_rank first_rank pid restarts live steps tokens tokens_before all_tokens bytes step_tokens "
     "held_out_tokens parameters failures drains fences spikes splits serial revision number tokens_to_come",
     _number(0, 1e30): "accelerator_memory_used_bytes accelerator_memory_limit_bytes host_memory_used_bytes "
     "host_memory_limit_bytes host_load_ratio disk_free_bytes disk_size_bytes",
@@ -364,7 +372,8 @@ _NAMES_BY_CHECK: Mapping[Check, str] = {
     lambda value: isinstance(value, bool): "standby out_of_memory resumable cached ok",
     _is_text: "event name run_dir text address cause signal error path request kind status from to traceback stacks "
     "host record what reason level outcome source point spec config_digest anchor_hash state_hash checkpoint "
-    "model data weights held_out_data held_out_key mixture archive device version",
+    "model data weights held_out_data held_out_key mixture archive device version hardware than",
+    _list_of(_is_troubled_host): "troubled_hosts",
     _list_of(_is_loss_point): "evaluations intervals",
     _list_of(_is_source): "sources",
     _number(0, 2**63): "epochs planned_epochs",

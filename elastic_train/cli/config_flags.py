@@ -17,6 +17,7 @@ from elastic_train.config.accelerator_limits import shared_torch_note
 from elastic_train.config.key_conditions import notes_on_cpu, remark
 from elastic_train.config.keys import ENVIRONMENT, Key, keys, sections, value_text
 from elastic_train.config.length import FindLength, Length
+from elastic_train.config.webhook import export_url
 from elastic_train.storage.store_path import Location
 
 USUAL_KEYS = (
@@ -198,6 +199,7 @@ def load(
     from elastic_train.replica.own_code.inspection import inspected
     from elastic_train.tools.planning.job_notes import job_notes
 
+    export_url(loaded.config, loaded.webhook)
     loaded = inspected(loaded, resumes=resumed is not None)
     device_notes = notes_on_cpu(loaded.config) if _on_cpu(loaded.config) else ()
     torch_notes = filter(None, [shared_torch_note(loaded.config)])

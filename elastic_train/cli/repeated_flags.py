@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 
 import click
 
-from elastic_train.config.keys import ENVIRONMENT
+from elastic_train.config.keys import ENVIRONMENT, WEBHOOK
 from elastic_train.storage.store_path import without_secrets
 
 FLAG_VALUES = f"{__name__}.flag_values"
@@ -50,6 +50,9 @@ def override_notes(ctx: click.Context) -> Iterator[str]:
 def override_note(flag: str, texts: Sequence[str]) -> str:
     """Say which of a flag's values counts."""
     last = without_secrets(texts[-1])
-    # The values of variables may be credentials.
-    shown = "" if flag == f"--{ENVIRONMENT}" else f": {shlex.quote(last) if last.isprintable() else ascii(last)}"
+    shown = (
+        ""
+        if flag in (f"--{ENVIRONMENT}", f"--{WEBHOOK}")
+        else f": {shlex.quote(last) if last.isprintable() else ascii(last)}"
+    )
     return f"{flag} is given {'twice' if len(texts) == 2 else f'{len(texts)} times'}, and the last value counts{shown}"

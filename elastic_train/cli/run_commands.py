@@ -162,7 +162,7 @@ def drain(run_dir: Path, replica: int | None, host: str | None) -> int:
 def hosts(run_dir: Path, add: tuple[str, ...], remove: tuple[str, ...], as_json: bool) -> int:
     """List the hosts of the live run in RUN_DIR (outputs/latest), with their replicas.
 
-    A host is "used", "free", "failed" (within scheduler.cool_down_s), or "leaving" from its removal until it is empty.
+    A host is "used", "free", "failed" (while it is avoided), or "leaving" from its removal until it is empty.
 
     --add and --remove need scheduler.kind = "ssh", and may be repeated. Exit code 1: the change was refused, as when
     the remaining hosts could not hold one replica, and nothing has changed.

@@ -123,7 +123,8 @@ def _run(
         loaded, history = _with_history(loaded, resume, overriding)
         if dry_run:
             return _show_plan(loaded, run_dir, resume, show_samples)
-        return _train(loaded, history, name, run_dir, resume, None if job_run is None else job_run.job, verbose=verbose)
+        job, lost_run = (None, None) if job_run is None else (job_run.job, job_run.lost)
+        return _train(loaded, history, name, run_dir, resume, job, verbose=verbose, lost_run=lost_run)
 
 
 def _next_run(
@@ -363,7 +364,15 @@ def run_controller_job(
         loaded, history = _with_history(loaded, job_run.resume, flags)
         # A job's log is read after the fact, and may be all that is left of its machine.
         exit_code = _train(
-            loaded, history, config.stem, job_run.run_dir, job_run.resume, job_run.job, verbose=True, is_scheduled=True
+            loaded,
+            history,
+            config.stem,
+            job_run.run_dir,
+            job_run.resume,
+            job_run.job,
+            verbose=True,
+            is_scheduled=True,
+            lost_run=job_run.lost,
         )
     if exit_code == INTERRUPTED and limit.is_over():
         click.echo(requeue(loaded.config, job_run))
@@ -380,35 +389,50 @@ def _train(
     *,
     verbose: bool,
     is_scheduled: bool = False,
+    lost_run: Path | None = None,
 ) -> int:
+    from elastic_train.observe.alerts import alert_notes, alerting
     from elastic_train.observe.summary import summary_lines
     from elastic_train.observe.terminal import printable
     from elastic_train.orchestrator.run import run
 
     view = _view(loaded.config, verbose=verbose)
     view.subscribers.append(caller.on_event)
-    end = run(
-        loaded.config,
-        loaded.notes,
-        name=name,
-        run_dir=run_dir,
-        resume=resume,
-        view=view,
-        job=job,
-        is_scheduled=is_scheduled,
-        code=loaded.code,
-        epochs=loaded.epochs,
-        history=history,
-    )
-    exported = []
-    if end.status == "succeeded" and loaded.config.checkpoint.last_save_in_hf:
-        exported = _write_hf(Path(view.run_state.run_dir))
-    lines = [*summary_lines(view.run_state), *exported]
-    has_checkpoint = view.run_state.checkpoint is not None or view.run_state.resumed_from is not None
-    if end.status != "succeeded" and has_checkpoint and loaded.config.diloco.traits.is_resumable:
-        again = command_line("run", "--resume", view.run_state.run_dir)
-        lines.append(f"to go on: {again}" if job is None or is_scheduled else "to go on, give the same command again")
-    view.conclude(lines)
+    with alerting(loaded, name, view.say) as alerts:
+        if alerts is not None:
+            view.subscribers.append(alerts.on_event)
+            if lost_run is not None:
+                alerts.on_lost_controller(str(lost_run))
+        try:
+            end = run(
+                loaded.config,
+                (*loaded.notes, *alert_notes(loaded)),
+                name=name,
+                run_dir=run_dir,
+                resume=resume,
+                view=view,
+                job=job,
+                is_scheduled=is_scheduled,
+                code=loaded.code,
+                epochs=loaded.epochs,
+                history=history,
+            )
+        except Exception as error:
+            # Whoever has just typed the command sees that it is refused.
+            if alerts is not None and (job is not None or view.run_state.started_t is not None):
+                alerts.on_end("failed", str(error) or type(error).__name__)
+            raise
+        if alerts is not None:
+            alerts.on_end(end.status, end.reason)
+        exported = []
+        if end.status == "succeeded" and loaded.config.checkpoint.last_save_in_hf:
+            exported = _write_hf(Path(view.run_state.run_dir))
+        lines = [*summary_lines(view.run_state), *exported]
+        has_checkpoint = view.run_state.checkpoint is not None or view.run_state.resumed_from is not None
+        if end.status != "succeeded" and has_checkpoint and loaded.config.diloco.traits.is_resumable:
+            again = command_line("run", "--resume", view.run_state.run_dir)
+            lines.append(f"to go on: {again}" if job is None or is_scheduled else "to go on, repeat the command")
+        view.conclude(lines)
     if end.status == "failed":
         caller.report(reason=end.reason)
         click.echo(printable(f"{PROGRAM}: {end.cause}: {end.reason}"), err=True)
@@ -443,13 +467,14 @@ def _view(config: RunConfig, *, verbose: bool) -> LiveView:
 
 def _show_plan(loaded: Loaded, run_dir: Path | None, resume: Location | None, samples: int | None) -> int:
     from elastic_train.data.run_data import pin_data
+    from elastic_train.observe.alerts import alert_notes
     from elastic_train.observe.terminal import printable
     from elastic_train.orchestrator.store_runs import credentials_note
     from elastic_train.tools.planning.job_requests import requests_of
     from elastic_train.tools.planning.plan import device_notes, machine_notes, plan_lines, suits_this_cpu, torch_notes
 
     config, resumed_data, data_notes = _rehearse_start(loaded.config, run_dir, resume)
-    notes = [*loaded.notes, *data_notes, *machine_notes(config), *torch_notes(config)]
+    notes = [*loaded.notes, *data_notes, *alert_notes(loaded), *machine_notes(config), *torch_notes(config)]
     on_cpu = suits_this_cpu(config)
     notes += device_notes(config, on_cpu=on_cpu)
     notes += filter(None, [credentials_note(config)])

@@ -31,6 +31,7 @@ This package does not import torch, so that config errors appear at once.
 - ``optimizer_checks``: checks of [optimizer] and [lr_scheduler]
 - ``validation_checks``: checks of [validation], and which data it evaluates
 - ``mixture``: the sources of the training data, their names and checks
+- ``webhook``: keeps the URL of ``alerts.webhook`` out of the config
 - ``fault_spec``: parses an injected fault
 - ``derived``: a config's digest, tokens per step and learning rate
 - ``live``: the keys that a live run can change, and what a resume inherits of such changes

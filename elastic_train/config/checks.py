@@ -25,6 +25,7 @@ from elastic_train.config.scheduler.checks import scheduler_problems
 from elastic_train.config.schema import RunConfig
 from elastic_train.config.timeouts import timeout_problems
 from elastic_train.config.validation_checks import validation_problems
+from elastic_train.config.webhook import webhook_problems
 from elastic_train.event_types import REPLICA_LIMIT
 
 _ENDS_THE_CONTROLLER = (
@@ -58,7 +59,18 @@ def check(config: RunConfig) -> list[Problem]:
         *validation_problems(config),
         *_first_weights(config),
         *_faults(config),
+        *webhook_problems(config),
+        *_commands(config),
     ]
+
+
+def _commands(config: RunConfig) -> Iterator[Problem]:
+    for key, words in {
+        "alerts.command": config.alerts.command,
+        "recovery.health_check": config.recovery.health_check,
+    }.items():
+        if words and not words[0].strip():
+            yield Problem((key,), f"{key} begins with an empty word: name a program first, or write []")
 
 
 def _layout(config: RunConfig) -> Iterator[Problem]:

@@ -144,6 +144,11 @@ _OF_DILOCO = (
     "overlap_steps",
 )  # fmt: skip
 _HEALS_IN_QUORUM = engine_has(lambda traits: traits.heals_in_quorum)
+_HAS_HOOK = Condition(
+    "alerts.command or alerts.webhook",
+    ("alerts.command", "alerts.webhook"),
+    lambda config, on_cpu: bool(config.alerts.command or config.alerts.webhook),
+)
 _RANDOM_FAULTS = above("faults.every_s", 0)
 _SCHEDULER = partial(equals, "scheduler.kind")
 _BATCH_SYSTEMS = ("slurm", "kubernetes", "skypilot")
@@ -304,6 +309,10 @@ TABLE: Mapping[str, KeyRule] = MappingProxyType(
         "peer_ckpt.shared_memory": KeyRule(when=_SERVES_SNAPSHOTS & _UPDATES),
         "peer_ckpt.http_chunks": KeyRule(when=_HEALS_IN_QUORUM),
         "recovery.restores": KeyRule(when=engine_has(lambda traits: traits.is_resumable)),
+        "recovery.on_slow": KeyRule(when=_SCHEDULER("process", "ssh", *_BATCH_SYSTEMS)),
+        "recovery.on_spike": KeyRule(
+            when=equals("checkpoint.enable", True) & engine_has(lambda traits: traits.is_resumable), is_error=True
+        ),
         "recovery.standbys": KeyRule(when=equals("recovery.standby", True)),
         "recovery.evaluate_hang_timeout_s": KeyRule(when=_EVALUATES),
         "orchestrator.tls": KeyRule(when=_SCHEDULER("ssh", *_BATCH_SYSTEMS)),
@@ -325,6 +334,7 @@ TABLE: Mapping[str, KeyRule] = MappingProxyType(
         "scheduler.slurm": KeyRule(when=_SCHEDULER("slurm"), is_error=True),
         "scheduler.kubernetes": KeyRule(when=_SCHEDULER("kubernetes"), is_error=True),
         "scheduler.skypilot": KeyRule(when=_SCHEDULER("skypilot"), is_error=True),
+        "alerts.no_progress_s": KeyRule(when=_HAS_HOOK),
         "dashboard.host": KeyRule(when=equals("dashboard.enable", True)),
         "dashboard.port": KeyRule(when=equals("dashboard.enable", True)),
     }

@@ -26,7 +26,8 @@ from elastic_train.config.torchtitan_schema import TrainingConfig
 
 MAX_STRING = 65_536
 ENVIRONMENT = "scheduler.environment"
-"""Its values may be secrets, so no message has them."""
+WEBHOOK = "alerts.webhook"
+"""The values of these two may be secrets, so no message has them."""
 
 
 @dataclass(frozen=True)
@@ -207,7 +208,7 @@ def setting_text(config: RunConfig, key: str) -> str:
 
 def without_values(key: str, value: Any) -> Any:
     """Return what a message may show of a key's value, which may be of a wrong type or form."""
-    if key != ENVIRONMENT:
+    if key not in (ENVIRONMENT, WEBHOOK):
         return value
     match value:
         case list() | tuple():

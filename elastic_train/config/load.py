@@ -11,7 +11,7 @@ import os
 import re
 import tomllib
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import PurePosixPath
 from typing import Any
 
@@ -47,6 +47,7 @@ from elastic_train.config.torchtitan_names import (
     old_name_error,
 )
 from elastic_train.config.validation_checks import names_dataset
+from elastic_train.config.webhook import without_url
 from elastic_train.storage.store_path import Location, StorePath
 
 MAX_PROBLEMS = 30
@@ -91,6 +92,8 @@ class Loaded:
     """The user's modules that the config's functions need, as a zip file. Loading alone never looks for them."""
     epochs: float | None = None
     """That the config's steps were counted from."""
+    webhook: str = field(default="", repr=False)
+    """The URL of ``alerts.webhook``, which the config lacks; empty: there is none."""
     is_trained: bool = False
     """Whether the user's function was seen to give the model of a new run trained weights."""
 
@@ -180,7 +183,10 @@ def load_config(
     if problem := accelerator_problem(config):
         notes.append(f"a run would not start: {problem}")
     outer_note = loaded.outer_note if has_steps else ""
-    return replace(loaded, notes=tuple(notes), outer_note=outer_note, named=named, epochs=length.epochs)
+    config, url = without_url(config, environ)
+    return replace(
+        loaded, config=config, webhook=url, notes=tuple(notes), outer_note=outer_note, named=named, epochs=length.epochs
+    )
 
 
 def _with_holdout(file: Layer, flags: Layer, resumed: Mapping[str, Any]) -> tuple[Layer, list[str]]:

@@ -205,6 +205,17 @@ class RecoveryConfig:
     """A replica that fails this often in a row with the same error at the same step is given up. If all these errors
     came from one host and the scheduler has others, it gets another host first."""
 
+    health_check: Strings = ()
+    """A command of your site with its arguments, run without a shell on each host before every start of its replica. An
+    exit code other than 0, or no end within recovery.start_hang_timeout_s, sends the replica to other hosts."""
+
+    on_slow: Literal["report", "move"] = "report"
+    """What follows the event replica_slow. move: a successor starts on other hosts, while the slow one trains on."""
+
+    on_spike: Literal["report", "go_back"] = "report"
+    """What follows a spike of the loss that lasts, or a loss that is not finite on all replicas. go_back: all replicas
+    restore the last good checkpoint, and skip the data since. That counts for recovery.restores."""
+
     backoff_initial_s: NonNegative = 0.5
     """Backoff before the second restart. It doubles with each further one."""
 
@@ -297,6 +308,22 @@ class DashboardConfig:
 
 
 @section
+class AlertsConfig:
+    """Whom the run tells of failures, slow replicas, spikes, standstills, missed checkpoints and its end."""
+
+    command: Strings = ()
+    """A command with its arguments, run without a shell on the controller's host. It gets each alert as a line of JSON
+    on its standard input."""
+
+    webhook: str = ""
+    """A URL to which each alert is posted, as Slack's incoming webhooks take it; or "$NAME" for the URL in that
+    environment variable. The URL is a secret, so stored configs have "$ELASTIC_TRAIN_WEBHOOK" in its place."""
+
+    no_progress_s: Positive = 1800.0
+    """Time without a sync after which an alert says so. Keep it well above the time between two syncs."""
+
+
+@section
 class RunConfig:
     """The whole config of a run: torchtitan's sections first, then elastic_train's."""
 
@@ -377,6 +404,9 @@ class RunConfig:
 
     dashboard: DashboardConfig = DashboardConfig()
     """A page that shows the run."""
+
+    alerts: AlertsConfig = AlertsConfig()
+    """Calls for help."""
 
     @property
     def has_tls(self) -> bool:

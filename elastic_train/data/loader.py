@@ -40,6 +40,7 @@ from elastic_train.data.run_data import RunData, find_data
 from elastic_train.data.sample_log import SampleLog
 from elastic_train.data.shards.opening import Samples, ShardSamples, open_source
 from elastic_train.data.shards.packing import Sample, empty_sample
+from elastic_train.data.skips import DataSkip, skips_of_shard
 from elastic_train.data.sources import STDLIB, Source, reweighted
 
 Batch = tuple[dict[str, torch.Tensor], torch.Tensor]
@@ -193,6 +194,8 @@ class ElasticDataLoader(BaseDataLoader):
         self._plan: Iterator[_ReadyBatch] | None = None
         self._log: SampleLog | None = None
         self._deferred: list[Callable[[], None]] | None = None
+        self.skips: Sequence[DataSkip] = ()
+        """Set them before the first batch."""
         self.labels = 0
         """Labels that count in the loss, in all batches that it has handed out."""
         self._repeating: set[int] = set()
@@ -284,7 +287,7 @@ class ElasticDataLoader(BaseDataLoader):
         It mixes the sources by the weights of the present step, and writes to this loader's log.
         """
         loader = self._open_for(slot)
-        loader._shares, loader._log = self._shares, self._log
+        loader._shares, loader._log, loader.skips = self._shares, self._log, self.skips
         loader.on_repeat, loader._repeating = self.on_repeat, self._repeating
         loader.follow(self)
         return loader
@@ -418,15 +421,22 @@ class ElasticDataLoader(BaseDataLoader):
 
     def _assign(self, owners: ShardOwners) -> None:
         positions, shards, within_quota = {}, {}, []
-        for source, (opened, rows) in enumerate(zip(self._opened, self._rows, strict=True)):
+        for source, rows in enumerate(self._rows):
             within_quota += [rows[shard] for shard in owners.read_by(self.reader, source)]
             for shard in owners.owned_by(self.reader, source):
                 row = rows[shard]
                 positions[row] = self._positions[row] if row in self._positions else self._committed[row]
-                shards[row] = self._shards.get(row) or _OwnShard(partial(opened.samples, shard))
+                shards[row] = self._shards.get(row) or _OwnShard(partial(self._open_shard, source, shard))
         if within_quota != self._within_quota:
             self._plan = None
         self._owners, self._positions, self._shards, self._within_quota = owners, positions, shards, within_quota
+
+    def _open_shard(self, source: int, shard: int, start: ShardPosition) -> Samples:
+        """Read a shard from a position on, without the samples that the run skips."""
+        opened = self._opened[source]
+        if not (skips := skips_of_shard(self.skips, self._rows[source][shard], source, opened.filled)):
+            return opened.samples(shard, start)
+        return _without_skipped(partial(opened.samples, shard), start, skips)
 
     def _nothing_to_read(self, number: int) -> EnvironmentProblem:
         source, filled = self.sources[number], self._opened[number].filled
@@ -436,6 +446,18 @@ class ElasticDataLoader(BaseDataLoader):
             f"of {len(self._owners.slots) * self._ranks} with nothing to read: use more data, or fewer replicas"
             + (", or set validation.holdout = 0" if source.holdout else "")
         )
+
+
+def _without_skipped(
+    open_at: Callable[[ShardPosition], Samples], start: ShardPosition, skips: Mapping[int, int]
+) -> Samples:
+    """A source counts the skipped samples too, and the run's positions do not."""
+    skipped = sum(number for at, number in skips.items() if at < start.samples)
+    samples = open_at(replace(start, samples=start.samples + skipped))
+    for given in count(start.samples):
+        if (result := next(islice(samples, skips.get(given, 0), None), None)) is None:
+            return
+        yield result[0], replace(result[1], samples=given + 1)
 
 
 def training_loader(config: RunConfig, data: RunData | None, *, slot: int) -> ElasticDataLoader.Config:

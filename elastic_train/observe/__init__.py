@@ -11,6 +11,8 @@
 - ``live``: the console of a run, and ``watch``
 - ``summary``: the summary at the end of a run
 - ``status``: the ``status`` command
+- ``alerts``: which events are worth a call, with repeats summed up
+- ``alert_hooks``: delivers them to a command and a webhook
 - ``history``: the data over time that charts are drawn from
 - ``logged_steps``: its inner steps, thinned in a long run
 - ``commits``: its outer steps, thinned too, with exact totals

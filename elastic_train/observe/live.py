@@ -27,7 +27,7 @@ from elastic_train.observe.status import controller_line, find_run, read_control
 from elastic_train.observe.summary import summary_lines
 from elastic_train.observe.terminal import Output, make_console, printable
 from elastic_train.run_state import lineage
-from elastic_train.run_state.records import SPEED, number
+from elastic_train.run_state.records import SPEED, number, step_tokens_per_s
 from elastic_train.run_state.run_log import RunLog, load_state_before_tail
 from elastic_train.run_state.state import RunState
 from elastic_train.run_state.timeline import SteadyTime
@@ -259,8 +259,8 @@ def step_line(record: Record, run_state: RunState) -> str:
     for name, form in (("loss", "8.5f"), ("grad_norm", "7.4f"), ("lr", ".2e")):
         if (value := number(record, name)) is not None:
             figures.append(f"{name}: {value:{form}}")
-    if (tps := number(record, "tps")) is not None:
-        figures.append(f"{vocabulary.RATE}: {tps * run_state.procs_per_replica:,.0f}")
+    if (rate := step_tokens_per_s(record, run_state.procs_per_replica)) is not None:
+        figures.append(f"{vocabulary.RATE}: {rate:,.0f}")
     if record.get("memory_bytes"):
         figures.append(f"memory: {messages.size(record['memory_bytes'])}")
     speed = messages.speed({name: number(record, name) for name in SPEED})

@@ -25,6 +25,7 @@ class LoggedStep(NamedTuple):
     lr: float | None = None
     memory_bytes: float | None = None
     mfu: float | None = None
+    step_tps: float | None = None
 
 
 FIGURES = LoggedStep._fields[2:]

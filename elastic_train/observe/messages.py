@@ -23,8 +23,8 @@ from elastic_train.observe import headline, vocabulary
 from elastic_train.observe.terminal import printable
 from elastic_train.observe.vocabulary import RATE
 from elastic_train.run_state.changes import Change
-from elastic_train.run_state.learning import FenceRecord, Spike, Split
-from elastic_train.run_state.records import Recovery, Wait, is_drain, is_own_state
+from elastic_train.run_state.learning import FenceRecord, Return, Spike, Split
+from elastic_train.run_state.records import Recovery, Slowdown, Wait, is_drain, is_own_state
 from elastic_train.run_state.state import RunState
 
 _CAUSES: Mapping[str, str] = {
@@ -37,17 +37,20 @@ _CAUSES: Mapping[str, str] = {
     "heartbeat_lost": "no heartbeat",
     "host_lost": "the host is gone",
     "preempted": "its host is being reclaimed",
+    "unhealthy": "its host failed the health check",
     "start_timeout": "not started in time",
     "heal_failed": "no other replica sent it the state",
     "diverged": "parameters differ from the others'",
     "behind": "the others have synced without it",
     "non_finite": "values are not finite",
+    "loss_spike": "the loss stays high",
     "outlier": "its update is far larger than usual",
     "split": "the run had split into two models",
     "data_error": "the data cannot be read",
     "config_error": "the configuration or the installation is wrong",
 }
 
+_HOSTS_SHOWN = 10
 _NAMED = 8
 """Above this number, replicas are counted instead of listed."""
 
@@ -76,6 +79,7 @@ _DETAILS = frozenset(
 _MOVES: Mapping[str, str] = {
     "host": ", as its host is to be emptied",
     "time_limit": ", as its job nears its time limit",
+    "slow": ", as it is slow",
 }
 
 _LEVELS: Mapping[str, str] = {
@@ -275,6 +279,30 @@ def fence_message(fence: FenceRecord) -> str:
     return f"replica {fence.replica} was excluded from the average{_at(fence.inner_step, 'after')}: {reason_text}"
 
 
+def slowdown_message(slowdown: Slowdown) -> str:
+    """Describe which replica is slow, where, and by how much."""
+    where = f"replica {slowdown.replica}" + ("" if slowdown.rank is None else f" rank {slowdown.rank}")
+    if slowdown.hosts not in ((), ("localhost",)):
+        where += f" on {vocabulary.listed(slowdown.hosts)}"
+    than = "before" if slowdown.than == "past" else "those of the other replicas"
+    return f"{where} is slow{_at(slowdown.step)}: its steps take {slowdown.times_as_long:.1f} times as long as {than}"
+
+
+def troubled_hosts(run_state: RunState, most: int) -> list[str]:
+    """List the failures and the slowness by host, over all resumes. A run on one machine has no host to single out."""
+    hosts = [troubles for troubles in run_state.hosts.worst_first if troubles.host != "localhost"]
+    lines = ["by host:"] if hosts else []
+    for host in hosts[:most]:
+        causes = ", ".join(
+            f"{count} {name}" for name, count in sorted(host.failures.items(), key=lambda pair: -pair[1])
+        )
+        parts = [f"{troubles(failures=sum(host.failures.values()))} ({causes})"] if causes else []
+        lines.append(f"  {host.host}: {', '.join(parts + [f'slow {_times(host.slow)}'] * bool(host.slow))}")
+    if len(hosts) > most:
+        lines.append(f"  and {len(hosts) - most} more; `elastic-train status --json` has all")
+    return [printable(line) for line in lines]
+
+
 def split_message(split: Split) -> str:
     """Describe a split of the run."""
     return (
@@ -310,15 +338,25 @@ def spike_message(spike: Spike, run_state: RunState) -> str:
     )
 
 
+def return_message(back: Return) -> str:
+    """Describe why the run has gone back by itself, and what it skips."""
+    trouble = "was not finite at" if back.cause == "non_finite" else "stayed high until"
+    return (
+        f"the loss {trouble} step {back.step}, so the run goes back to step {back.inner_step}, and skips the data of "
+        f"the next {back.steps} steps ({amount(back.tokens)} tokens)"
+    )
+
+
 def incidents(run_state: RunState, latest: int) -> list[str]:
-    """Describe the `latest` splits, spikes and fences, lost commits and Lighthouses, and troubles before a resume."""
+    """Describe the `latest` splits, spikes, fences and slowdowns, other losses, and the troubles before a resume."""
     learning = run_state.learning
     # A fence may be the only sign of a split, so other fences must not displace it.
     fences = [fence for fence in learning.fences if fence.cause == "split"][-latest:]
     fences += [fence for fence in learning.fences if fence.cause != "split"][-latest:]
     splits, spikes = learning.splits[-latest:], learning.spikes[-latest:]
     lines = [*map(split_message, splits), *(spike_message(spike, run_state) for spike in spikes)]
-    lines += map(fence_message, fences)
+    lines += map(return_message, learning.returns[-latest:])
+    lines += [*map(fence_message, fences), *map(slowdown_message, run_state.slowdowns[-latest:])]
     if more := troubles(
         fences=len(learning.fences) - len(fences),
         spikes=len(learning.spikes) - len(spikes),
@@ -332,7 +370,7 @@ def incidents(run_state: RunState, latest: int) -> list[str]:
         lines.append(f"the sync coordinator was lost {_times(losses)}")
     if learning.earlier is not None and (before := troubles(**learning.earlier.counts())):
         lines.append(f"before the run was resumed: {before}")
-    return [printable(line) for line in lines]
+    return [*map(printable, lines), *troubled_hosts(run_state, _HOSTS_SHOWN)]
 
 
 def change_message(change: Change) -> str:
@@ -676,6 +714,7 @@ FORMATTERS: Mapping[str, Callable[[Record, RunState], str | None]] = {
     "run_resumed": _run_resumed,
     "run_degraded": lambda e, _: f"continuing with {replica_count(e['live'])}",
     "run_restored": lambda e, state: f"all replicas restore the checkpoint{_at(_step_of(e, state), 'of')}",
+    "run_went_back": lambda _, state: return_message(state.learning.returns[-1]),
     "syncs_lost": _syncs_lost,
     "run_split": lambda _, state: split_message(state.learning.splits[-1]),
     "run_finished": lambda e, _: f"run {e['status']}",
@@ -691,6 +730,8 @@ FORMATTERS: Mapping[str, Callable[[Record, RunState], str | None]] = {
     "replica_removed": lambda e, _: f"replica {e['replica']} is removed, and gives its hosts back",
     "successor_requested": _successor_requested,
     "successor_started": _successor_started,
+    "successor_withdrawn": lambda e, _: f"replica {e['replica']} has recovered its speed, and stays on its hosts",
+    "replica_slow": lambda _, state: slowdown_message(state.slowdowns[-1]),
     "procs_started": _procs_started,
     "standby_ready": _standby_ready,
     "compiled": _compiled,

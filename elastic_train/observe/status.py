@@ -240,7 +240,7 @@ def _replica(view: ReplicaView, run_state: RunState, now: float | None, is_gone:
 
 
 def past(run_state: RunState, latest: int = 0) -> dict[str, Any]:
-    """Return failures, faults, validations, fences, spikes, splits and changes: the `latest` of each, or all for 0."""
+    """Return failures, faults, validations, incidents, hosts and changes: the `latest` of each, or all for 0."""
     recoveries = run_state.recoveries[-latest:]
     fields: dict[str, Any] = to_json_value(
         {
@@ -249,7 +249,10 @@ def past(run_state: RunState, latest: int = 0) -> dict[str, Any]:
             "validations": [dataclasses.asdict(validation) for validation in run_state.validations[-latest:]],
             "fences": [dataclasses.asdict(fence) for fence in run_state.learning.fences[-latest:]],
             "spikes": [dataclasses.asdict(spike) for spike in run_state.learning.spikes[-latest:]],
+            "returns": [dataclasses.asdict(each) for each in run_state.learning.returns[-latest:]],
             "splits": [dataclasses.asdict(split) for split in run_state.learning.splits[-latest:]],
+            "slowdowns": [dataclasses.asdict(slowdown) for slowdown in run_state.slowdowns[-latest:]],
+            "hosts": [dataclasses.asdict(troubles) for troubles in run_state.hosts.worst_first[: latest or None]],
             "changes": [
                 dataclasses.asdict(change) | {"text": messages.change_message(change)}
                 for change in run_state.changes.made[-latest:]

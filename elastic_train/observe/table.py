@@ -141,7 +141,7 @@ def _cells(view: ReplicaView, condition: vocabulary.ReplicaCondition, now: float
         "restarts": str(view.incarnation),
         "step": str(view.step or "-"),
         "loss": "-" if view.loss is None else f"{view.loss:.4f}",
-        vocabulary.RATE: "-" if view.tokens_per_s is None or is_away else f"{view.tokens_per_s:,.0f}",
+        vocabulary.RATE: "-" if view.step_tokens_per_s is None or is_away else f"{view.step_tokens_per_s:,.0f}",
         "host": printable(vocabulary.listed(view.hosts, 1)),
         "pid": vocabulary.listed(view.pids, 1),
     }

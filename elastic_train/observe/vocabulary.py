@@ -16,6 +16,7 @@ from elastic_train.run_state.state import RunState
 RATE = "tokens/s"
 """The unit of throughput."""
 TPS = "tokens/s per device (tps)"
+STEP_TPS = "tps without waiting"
 
 ACTIVITIES: Mapping[str, str] = {
     "start": "starting",

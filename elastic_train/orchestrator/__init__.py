@@ -21,6 +21,7 @@ One replica:
 - ``slot``: one replica through its incarnations
 - ``restart_policy``: decides what to do about a failure
 - ``slot_hosts``: a slot's hosts and processes
+- ``stragglers``: finds the replicas that are slow
 - ``moves``: decides when a replica moves to other hosts
 - ``successor``: its next incarnation, which starts while it still trains
 - ``scheduler``: allocates hosts
@@ -34,6 +35,7 @@ Stopping and resuming:
 - ``drain``: ends a run early, with its last commit written
 - ``last_state``: has the last commit written before its last holder ends
 - ``restore``: restarts all replicas from a checkpoint
+- ``go_back``: when a spike has lasted, the last good checkpoint, and the data to skip
 - ``resume``: finds a checkpoint that matches the config
 - ``inherited_changes``: the changes of a live run that its resume takes over
 - ``resume_candidates``: what ``--resume`` names, and the checkpoints that led there

@@ -59,6 +59,8 @@ class JobRun:
     """The job's runs so far, newest first. One whose folder is on another machine is its ``RUN_FILES`` on the store."""
     finished: Location | None = None
     """The run that has trained the last step. Then there is no next one."""
+    lost: Path | None = None
+    """The previous run, if its controller has died."""
 
     @property
     def previous(self) -> Location | None:
@@ -122,6 +124,8 @@ def plan_job_run(config: RunConfig, run_dir: Path, resume: Location | None, *, i
     for run in job_run.earlier:
         run_state = read_events_state(run, RunState) if isinstance(run, Path) else RunState()
         checkpoints = step_folders(checkpoint_folder(run, config.checkpoint.folder))
+        if run == job_run.previous and isinstance(run, Path) and run_state.ended_t is None:
+            job_run = replace(job_run, lost=run)
         if run_state.status == "succeeded":
             if _last_step(config, run, checkpoints[:1]) <= (run_state.steps or math.inf):
                 return replace(job_run, finished=run)

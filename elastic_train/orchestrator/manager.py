@@ -61,6 +61,8 @@ class OrchestrationManager:
         self._slots = self._slot_set.all
         self._requests = Requests(run, self._slot_set, self._run_state)
         self._moves = Moves(run, self._slots)
+        run.log.subscribe(run.stragglers.on_event)
+        run.on_metrics.append(run.stragglers.on_metrics)
         self._lighthouse = LighthouseSupervisor(run, self._kill)
         self._host_changes = HostChanges(run, self._slots)
         self._control = ControlServer(self._answer)

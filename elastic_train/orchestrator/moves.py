@@ -1,4 +1,4 @@
-"""Moves replicas to other hosts, the successor first: on ``drain``, off hosts that leave, and before a time limit."""
+"""Moves replicas to other hosts, the successor first: on ``drain``, off leaving or slow hosts, at a time limit."""
 
 from __future__ import annotations
 
@@ -26,6 +26,11 @@ class _Reason(StrEnum):
     DRAIN = "drain"
     HOST = "host"
     TIME_LIMIT = "time_limit"
+    SLOW = "slow"
+
+
+_WITHOUT_HURRY = (_Reason.TIME_LIMIT, _Reason.SLOW)
+"""A replica trains on however long its successor waits. At a time limit, the scheduler's warning makes it leave."""
 
 
 @dataclass
@@ -97,11 +102,30 @@ class Moves:
             return
         scheduler, move = self._run.scheduler, self._move_of(slot)
         leaving = [host for host in allocation.host_names if scheduler.is_leaving(host)]
-        if leaving and (move is None or move.reason is _Reason.TIME_LIMIT):
+        if leaving and (move is None or move.reason in _WITHOUT_HURRY):
             self._begin(slot, _Reason.HOST, leaving)
         elif move is None and scheduler.ends_soon(allocation):
             self._begin(slot, _Reason.TIME_LIMIT, ())
+        elif move is None and self._should_move_for_speed(slot):
+            scheduler.blame(suspects := self._run.stragglers.suspects_of(slot.slot))
+            self._begin(slot, _Reason.SLOW, suspects)
+        elif move is not None and move.reason is _Reason.SLOW and self._has_recovered(slot):
+            del self._moves[slot.slot]
+            self._run.log.emit("successor_withdrawn", replica=slot.slot)
+            await slot.withdraw_request()
         await self._carry_on(slot)
+
+    def _should_move_for_speed(self, slot: ReplicaSlot) -> bool:
+        run, recovery = self._run, self._run.config.recovery
+        if recovery.on_slow != "move" or not (suspects := run.stragglers.suspects_of(slot.slot)):
+            return False
+        # If it is slow wherever it goes, its hosts are not the cause.
+        may_help = run.stragglers.slow_in_a_row[slot.slot] <= recovery.reallocations
+        may_start = bool(run.config.orchestrator.successor_timeout_s) and run.scheduler.may_have_hosts(suspects)
+        return may_help and may_start and self._has_peer(slot)
+
+    def _has_recovered(self, slot: ReplicaSlot) -> bool:
+        return slot.successor is None and not self._run.stragglers.suspects_of(slot.slot)
 
     async def _drain(self, slot: ReplicaSlot, host: str | None) -> str:
         assert slot.allocation is not None
@@ -133,8 +157,7 @@ class Moves:
             slot.request_successor(reason, avoid)
         else:
             timeout_s = 0.0
-        # At a time limit the scheduler's own warning makes it leave.
-        leaves_at = math.inf if reason is _Reason.TIME_LIMIT else run.clock.monotonic() + timeout_s
+        leaves_at = math.inf if reason in _WITHOUT_HURRY else run.clock.monotonic() + timeout_s
         move = _Move(slot.allocation, reason, avoid, leaves_at)
         if (earlier := self._move_of(slot)) is not None:
             # Asking again prolongs no wait.
@@ -180,7 +203,7 @@ class Moves:
         Some schedulers avoid a host only while another is free. And the last holder of the state waits for a peer,
         which may in turn wait for these very hosts.
         """
-        if move.reason is _Reason.HOST and not set(move.avoid).isdisjoint(granted.host_names):
+        if move.reason in (_Reason.HOST, _Reason.SLOW) and not set(move.avoid).isdisjoint(granted.host_names):
             return True
         return not self._may_leave(slot) and any(other.waits_for_hosts for other in self._slots)
 

@@ -17,9 +17,9 @@ from elastic_train.config import RecoveryConfig
 from elastic_train.event_types import MAY_FOLLOW_THE_DATA
 
 # A process on the same host would fail again.
-NEEDS_ANOTHER_HOST = frozenset({"host_lost", "device_error", "outlier"})
+NEEDS_ANOTHER_HOST = frozenset({"host_lost", "device_error", "outlier", "unhealthy"})
 # These do not depend on the program, so repeating them at one step proves no defect.
-_NOT_THE_PROGRAM = frozenset({"host_lost", "preempted"})
+_NOT_THE_PROGRAM = frozenset({"host_lost", "preempted", "unhealthy"})
 _DEADLY = 2
 """Deaths at one data record, of any replicas, after which it is skipped."""
 # 2**64 times any initial delay exceeds every limit, and a larger exponent would overflow a float.

@@ -6,6 +6,8 @@ A restore gives up all commits since its checkpoint. So it first saves what it c
 2. It asks the remaining replicas to leave, and waits until one of them, or an orphan, has written the last commit.
 3. Only then does it choose the checkpoint. If a joiner has got the state meanwhile, it goes back to step 2.
 
+To go back before a spike (``go_back``), the replicas leave without writing, and the checkpoint is the last good one.
+
 Once the start barrier has opened, no replica initializes new parameters. Without a checkpoint or a restore budget, the
 run fails with the reason.
 
@@ -23,9 +25,11 @@ from pathlib import Path
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
 from elastic_train.config.engines import resumable_engines_text
 from elastic_train.config.length import STEPS
+from elastic_train.data.skips import DataSkip, skips_in
 from elastic_train.futures import cancel_all, from_storage
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.orchestrator.drain import ask_to_leave, wait_for_joiners
+from elastic_train.orchestrator.go_back import GoBack
 from elastic_train.orchestrator.last_state import newest_in, wait_for_orphan_writes
 from elastic_train.orchestrator.restart_policy import RequestRestore, RunFailure, Stop, decide_restore
 from elastic_train.orchestrator.resume import newest_checkpoint
@@ -55,6 +59,7 @@ class Restorer:
         self._merge_all = merge_all
         self._resumed_checkpoint = run.run_attempt.checkpoint
         self._history: list[RunFailure] = []
+        self._go_back = GoBack(run)
 
     async def supervise(self) -> RunResult:
         """Start each run attempt, and begin the next when it fails. Return when no restore can help, or is needed."""
@@ -73,13 +78,17 @@ class Restorer:
     async def _restore(self, run_attempt: RunAttempt, request: RequestRestore, *, healthy_s: float) -> RunResult | None:
         """Begin the next run attempt from the newest checkpoint. Return the run's result if it ends instead."""
         run = self._run
+        run_attempt.is_abandoned = await self._go_back.applies_to(request.cause)
         await self._save_last_commit(run_attempt)
         saved_step = run_attempt.saved_step
         if await accept_written_end(run):
             return RunResult(status="succeeded")
-        checkpoint, no_checkpoint_reason = await from_storage(
-            last_checkpoint, run.changes.committed.config, run.folder.path, self._resumed_checkpoint
-        )
+        checkpoint = good = await self._go_back.choose_checkpoint() if run_attempt.is_abandoned else None
+        no_checkpoint_reason = ""
+        if checkpoint is None:
+            checkpoint, no_checkpoint_reason = await from_storage(
+                last_checkpoint, run.changes.committed.config, run.folder.path, self._resumed_checkpoint
+            )
         failure = RunFailure(
             cause=request.cause,
             reason=request.reason,
@@ -89,7 +98,8 @@ class Restorer:
         )
         decision = decide_restore(failure, self._history, recovery=run.config.recovery, jitter=run.jitter.random())
         if checkpoint is not None and not isinstance(decision, Stop):
-            run.log.emit("note", text=f"{request.reason}: all replicas begin again from {checkpoint.path}")
+            if good is None:
+                run.log.emit("note", text=f"{request.reason}: all replicas begin again from {checkpoint.path}")
             await asyncio.sleep(decision.delay_s)
         if run.config.diloco.traits.is_resumable and (run_attempt.holders or run_attempt.saved_step > saved_step):
             # A joiner has got the state meanwhile. Its checkpoint is newer, and may replace the chosen one.
@@ -98,7 +108,15 @@ class Restorer:
             return RunResult(status="failed", cause=decision.cause, reason=decision.reason)
         assert checkpoint is not None, "without one the decision is to stop"
         self._history.append(failure)
-        self._begin_run_attempt(checkpoint)
+        # An older checkpoint than the one that the attempt began from lacks some.
+        skips = run_attempt.skips[len(skips_in(checkpoint.info.origin)) :]
+        if good is not None:
+            failures = (slot.last_failure for slot in self._slots if slot.last_failure is not None)
+            failed_step = max((failure.step for failure in failures if failure.cause == request.cause), default=0)
+            skips += (await self._go_back.plan_skip(good, request.cause, failed_step),)
+            for slot in self._slots:
+                slot.forgive(request.cause)
+        self._begin_run_attempt(checkpoint, skips)
         return None
 
     async def _open_barrier(self, run_attempt: RunAttempt) -> RunResult | None:
@@ -149,6 +167,8 @@ class Restorer:
                 return request
             if run_attempt.is_outdated():
                 await self._request_restore_if_outdated(run_attempt)
+            if (request := await self._go_back.poll()) is not None and not self._is_ending():
+                run_attempt.request_restore(request)
 
     async def _request_restore_if_outdated(self, run_attempt: RunAttempt) -> None:
         """Request a restore if a checkpoint is ahead of every living replica.
@@ -226,7 +246,7 @@ class Restorer:
         await wait_for_orphan_writes(self._run, run_attempt)
         return not await wait_for_joiners(self._run, self._slots, self._merge_all, is_held)
 
-    def _begin_run_attempt(self, checkpoint: Checkpoint) -> None:
+    def _begin_run_attempt(self, checkpoint: Checkpoint, new_skips: tuple[DataSkip, ...]) -> None:
         previous = self._run.run_attempt
         self._run.changes.restart_from(checkpoint)
         barrier = StartBarrier(len(self._slots))
@@ -241,6 +261,7 @@ class Restorer:
             barrier=barrier,
             number=previous.number + 1,
             checkpoint=checkpoint,
+            new_skips=new_skips,
             quorums_before=max(previous.quorums_before, previous.highest_quorum_id),
         )
         previous.end()

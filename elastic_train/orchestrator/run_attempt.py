@@ -12,6 +12,7 @@ from collections.abc import Awaitable
 from dataclasses import dataclass, field
 from typing import TypeVar
 
+from elastic_train.data.skips import DataSkip, skips_in
 from elastic_train.events import OnceFilter
 from elastic_train.futures import loop_time
 from elastic_train.orchestrator.restart_policy import RequestRestore
@@ -120,6 +121,8 @@ class RunAttempt:
     """Number of restores before this attempt."""
     checkpoint: Checkpoint | None = None
     """The checkpoint that it starts from; None: new parameters."""
+    new_skips: tuple[DataSkip, ...] = ()
+    """The stretches of data that the run leaves out, beyond those in the checkpoint."""
     quorums_before: int = 0
     """The highest quorum id of earlier attempts. Ids continue from it, even across a restart of the Lighthouse."""
     highest_quorum_id: int = 0
@@ -132,6 +135,8 @@ class RunAttempt:
     """Whether no holder is left, and the joiners have had their time to become one."""
     is_closing: bool = False
     """Whether the replicas were asked to leave, for the run's end or for a restore. No joiner begins then."""
+    is_abandoned: bool = False
+    """Whether the run goes back before a bad stretch of training, so that its last commit is not worth saving."""
     leaving: set[int] = field(default_factory=set)
     """Slots whose present incarnation drains, or has stopped training."""
     outer_steps: dict[int, int] = field(default_factory=dict)
@@ -157,6 +162,11 @@ class RunAttempt:
         return 0 if self.checkpoint is None else self.checkpoint.info.outer_step
 
     @property
+    def skips(self) -> tuple[DataSkip, ...]:
+        """All stretches of data that the run leaves out."""
+        return (*(() if self.checkpoint is None else skips_in(self.checkpoint.info.origin)), *self.new_skips)
+
+    @property
     def stored_step(self) -> int:
         """The newest outer step that a run could resume from."""
         return max(self.first_outer_step, self.saved_step)
@@ -176,6 +186,8 @@ class RunAttempt:
 
     def is_safe(self, outer_step: int) -> bool:
         """Return whether that commit, or a later one, is on storage or with a replica that trains on."""
+        if self.is_abandoned:
+            return True
         return max([self.stored_step, *map(self.outer_step_of, self.holders - self.leaving)]) >= outer_step
 
     def orphans_wrote(self, outer_step: int, *, full: bool) -> bool:

@@ -25,6 +25,7 @@ from elastic_train.orchestrator.run_changes import RunChanges
 from elastic_train.orchestrator.run_folder import RunFolder
 from elastic_train.orchestrator.scheduler import Scheduler
 from elastic_train.orchestrator.standbys import StandbyGate
+from elastic_train.orchestrator.stragglers import Stragglers
 from elastic_train.replica.checkpoint.storage import StepFolder
 from elastic_train.storage.line_file import Lines
 
@@ -105,6 +106,11 @@ class RunContext:
     def evaluations(self) -> Evaluations:
         """Asks for the evaluations that are no replica's turn. It follows the log from its first use."""
         return Evaluations(self.config, self.log, lambda: self.changes.committed)
+
+    @cached_property
+    def stragglers(self) -> Stragglers:
+        """Knows which replicas are slow."""
+        return Stragglers(self.log, self.clock, self.config.orchestrator.procs_per_replica)
 
     @cached_property
     def compile_store(self) -> CompileStore:

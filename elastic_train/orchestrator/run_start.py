@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from elastic_train.config import RunConfig, digest
 from elastic_train.config.derived import global_step_tokens
 from elastic_train.data.run_data import RunData
+from elastic_train.events import Record
 from elastic_train.futures import from_storage
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.release import full_version
@@ -32,6 +33,7 @@ class Beginning:
     """In the model of the checkpoint."""
     subject: Subject
     earlier: LearningHistory | None = None
+    troubled_hosts: Sequence[Record] = ()
 
 
 async def log_start(run: RunContext, name: str) -> None:
@@ -65,6 +67,7 @@ async def log_start(run: RunContext, name: str) -> None:
             inner_step=checkpoint.info.step,
             path=str(checkpoint.path),
             **start.earlier.as_fields(),
+            troubled_hosts=start.troubled_hosts or None,
         )
 
 
@@ -91,6 +94,7 @@ def beginning(
         tokens_before=trained,
         subject=replace(subject, weights=weights),
         earlier=earlier,
+        troubled_hosts=() if earlier_state is None else earlier_state.hosts.as_records(),
     )
 
 

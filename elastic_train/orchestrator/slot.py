@@ -22,6 +22,7 @@ from elastic_train.orchestrator.actor_group import ReplicaActorGroup
 from elastic_train.orchestrator.actor_handle import ReplicaActorLost
 from elastic_train.orchestrator.last_state import save_unless_safe, spare_orphans_if_needed
 from elastic_train.orchestrator.restart_policy import (
+    NEEDS_ANOTHER_HOST,
     Failure,
     Reallocate,
     RequestRestore,
@@ -245,6 +246,12 @@ class ReplicaSlot:
         self.is_removed = True
         if self._released_in != self._incarnation_number or self.state in (ReplicaState.PENDING, ReplicaState.BACKOFF):
             self._gives_up_start.set()
+
+    def forgive(self, cause: str) -> None:
+        """Take back the latest failures with that cause, which the run has removed."""
+        while self._failures and self._failures[-1].cause == cause:
+            self._failures.pop()
+            self._failed_in = -1
 
     def request_successor(self, reason: str, avoid: Collection[str]) -> None:
         """Ask for the hosts of the next incarnation while this one trains on, unless that was done."""
@@ -478,6 +485,7 @@ class ReplicaSlot:
             code=run.code,
             skipped_records=frozenset(run.skipped_records),
             suspect_records=frozenset(failure.suspect for failure in run.failures) - {""},
+            skips=run_attempt.skips,
             fired_faults=frozenset(run.fired_faults),
             registry=run.registry,
             token=run.token,
@@ -696,10 +704,13 @@ class ReplicaSlot:
         )
         if isinstance(decision, RestartInPlace) and self.successor is not None:
             decision = Reallocate(0.0, exclude_host=False)
+        is_host_suspect = isinstance(decision, Reallocate) and decision.exclude_host
+        if failure.host and (is_host_suspect or failure.cause in NEEDS_ANOTHER_HOST):
+            run.scheduler.blame([failure.host])
         match decision:
             case RequestRestore():
                 self._run_attempt.request_restore(decision)
-                if failure.cause == "host_lost":
+                if failure.cause in ("host_lost", "unhealthy"):
                     await self._release_hosts(failure.cause, failed=True)
                 await self._wait_for_restore()
                 return None

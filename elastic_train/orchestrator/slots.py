@@ -12,12 +12,10 @@ from elastic_train.futures import cancel_all
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.orchestrator.restart_policy import NEEDS_ANOTHER_HOST
 from elastic_train.orchestrator.run_context import RunContext
+from elastic_train.orchestrator.scheduler.failed_hosts import MOST_DOUBLINGS
 from elastic_train.orchestrator.slot import ReplicaSlot, SlotEnd
 from elastic_train.orchestrator.slot_hosts import SlotHosts
 from elastic_train.orchestrator.successor import HostRequest
-
-_MOST_DOUBLINGS = 6
-"""Of the pause before a replica that was given up asks for hosts. It may fail on every host."""
 
 
 class SlotSet:
@@ -139,8 +137,9 @@ class SlotSet:
     async def _bring_back(self, slot: ReplicaSlot) -> None:
         """Add a slot again once it gets hosts that are not faulty. A lost one that answers again will do."""
         while len(self.staying) + len(self._coming) < self.wanted:
+            # The pause grows, since it may fail on every host.
             await asyncio.sleep(
-                self._run.config.scheduler.cool_down_s * 2 ** min(self._returns[slot.slot], _MOST_DOUBLINGS)
+                self._run.config.scheduler.cool_down_s * 2 ** min(self._returns[slot.slot], MOST_DOUBLINGS)
             )
             self._returns[slot.slot] += 1
             request, is_used = HostRequest(slot.slot, self._run, self._run.faulty_hosts), False

@@ -31,6 +31,7 @@ A rank trains:
 - ``data_gate``: a barrier after each batch from a data hub
 - ``sync_events``: logs quorums, syncs and heals
 - ``data_events``: logs the tokens and epochs of each source
+- ``pace``: times the steps without their waits, and finds the slowest rank
 - ``resource_use``: measures the memory, load and disk of a host
 - ``fault_injection``: injects faults into a rank
 - ``drain_request``: a request to leave the run, with its deadline

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from elastic_train.config import RunConfig
 from elastic_train.config.live import ConfigHistory
 from elastic_train.data.run_data import RunData
+from elastic_train.data.skips import DataSkip
 from elastic_train.diloco.revision import LiveConfig, Revision
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.process_setup import rank_log_path
@@ -70,6 +71,8 @@ class Incarnation:
     """Data records to skip, because two earlier incarnations died at them."""
     suspect_records: frozenset[str] = frozenset()
     """Data records that were being read at a failure."""
+    skips: tuple[DataSkip, ...] = ()
+    """The stretches of data that the run leaves out."""
     host_index: int = 0
     """Index of this host in ``hosts``."""
     fired_faults: frozenset[str]

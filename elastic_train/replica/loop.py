@@ -30,6 +30,7 @@ from elastic_train import runtime, titan_fixes
 from elastic_train.config.derived import tokens_of_step
 from elastic_train.config.mixture import training_sources
 from elastic_train.data.loader import Batch
+from elastic_train.device import describe_hardware
 from elastic_train.diloco.engine import NoPeerState, OuterSync, Sync, SyncFailed, SyncKind
 from elastic_train.diloco.interval import Trained
 from elastic_train.diloco.replica_group import ReplicaBroken
@@ -47,6 +48,7 @@ from elastic_train.replica.health.exception_causes import of_exception
 from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.incarnation import GaveUp, TrainEnd, TrainResult
+from elastic_train.replica.pace import Pace
 from elastic_train.replica.rank_context import RankContext
 from elastic_train.replica.rank_setup import device_notes, open_replica_store
 from elastic_train.replica.startup import rank_parent
@@ -115,6 +117,7 @@ class TrainingLoop:
         """By this incarnation, in the inner steps that have ended."""
         self.step_s = 0.0
         """Mean duration of an inner step in the last interval."""
+        self.pace = Pace(context.device)
         self.is_orphan = False
         """Whether a rank of this replica has lost the controller."""
         self.has_stopped = False
@@ -126,6 +129,7 @@ class TrainingLoop:
 
         incarnation = context.incarnation
         self._logged_revision = context.live.revision
+        state.dataloader.skips = incarnation.skips
         self._follow_first_revision()
         restored = None if incarnation.joining else self._load_first_state()
         if incarnation.joining and not context.config.diloco.traits.heals_in_quorum:
@@ -154,6 +158,7 @@ class TrainingLoop:
         self._engine: OuterSync | None = None
         for optimizer in state.optimizers:
             optimizer.register_step_pre_hook(self._on_optimizer_step)
+            optimizer.register_step_post_hook(lambda *_: self.pace.end_alone())
         # A joiner has no engine yet, so the anchor is looked up later.
         aborts = (context.replica_group.abort, self._group.abort)
         context.faults.attach(state.model_parts, lambda: self.engine.anchor(), aborts)  # noqa: PLW0108
@@ -298,6 +303,7 @@ class TrainingLoop:
         # The throw-away step runs before the engine exists.
         if self._engine is not None:
             self._engine.before_optimizer()
+        self.pace.begin_alone()
 
     def _join(self) -> bool:
         """Load a peer's state. Return whether this replica stays: one that is drained has trained nothing to sync."""
@@ -412,7 +418,7 @@ class TrainingLoop:
     def run_inner_step(self) -> None:
         """Train one inner step. The engine sets its number."""
         context, state = self.context, self.state
-        began, has_trained = runtime.monotonic(), self.tokens_trained > 0
+        began, first_mark, has_trained = runtime.monotonic(), self.pace.mark(), self.tokens_trained > 0
         state.counters.step = step = self.engine.next_step
         move_lr_to(state.lr_schedulers, step - 1)
         state.dataloader.set_step(step)
@@ -427,10 +433,14 @@ class TrainingLoop:
         min_step_s = context.config.debug.min_step_s * tokens / tokens_of_step(context.config)
         step_s = max(min_step_s, runtime.monotonic() - began) * (1 + context.faults.slowness)
         if min_step_s or context.faults.slowness:
+            self.pace.begin_alone()
             runtime.sleep(max(0.0, began + step_s - runtime.monotonic()))
-        if tokens and not has_trained:
+            self.pace.end_alone()
+        if tokens and has_trained:
+            self.pace.add_step(first_mark, tokens)
+        elif tokens:
             self._trainer.on_first_step()
-            context.sync_events.on_first_step(step, titan_fixes.DEVICE.kind)
+            context.sync_events.on_first_step(step, titan_fixes.DEVICE.kind, describe_hardware(context.device))
         self.engine.step_ended(
             Trained(
                 tokens=tokens,

@@ -19,7 +19,7 @@ from elastic_train.data.host_cache.preparation_process import DataNotReady, prep
 from elastic_train.data.run_data import RunData
 from elastic_train.event_types import IMPORT_WAIT, PREEMPTED
 from elastic_train.events import EventWriter
-from elastic_train.futures import T, cancel_all, first_of, result
+from elastic_train.futures import T, cancel_all, first_of, from_storage, result
 from elastic_train.lighthouse.gate import gate_tls
 from elastic_train.lighthouse.members import guest_slot
 from elastic_train.lighthouse.registry_client import RegistryMirror
@@ -44,6 +44,7 @@ from elastic_train.replica.memory_files import MemoryFiles, keeps_memory
 from elastic_train.replica.startup.fork_folder import is_importing
 from elastic_train.replica.startup.rank_launch import Procs, Standby, StandbyState, take_furthest
 from elastic_train.replica.trainer_actor import TrainerActor
+from elastic_train.site_command import CommandFailed, SiteCommand
 
 logger = logging.getLogger(__name__)
 
@@ -135,7 +136,7 @@ class RankSupervisor:
         self.detector = FailureDetector(incarnation, partial(self._input_watch.poll, self.events(incarnation)))
         # Remove files that an earlier run in this folder left on this host.
         self.detector.remove_heartbeats()
-        if failure := await self._try_to_spawn(incarnation, handle):
+        if failure := await self._check_health(incarnation) or await self._try_to_spawn(incarnation, handle):
             return failure
         replies = await self.call_all_ranks(lambda trainer: trainer.prepare.call_one())
         if isinstance(replies, ReplicaFailure):
@@ -163,6 +164,25 @@ class RankSupervisor:
             compile_folder=compile_folder(incarnation.run_dir, self._slot),
             fired_faults=frozenset(self.segment.read_handover().fired_faults),
         )
+
+    async def _check_health(self, incarnation: Incarnation) -> ReplicaFailure | None:
+        """Run ``recovery.health_check``, now that no rank holds the accelerators. Return its failure."""
+        recovery = incarnation.config.recovery
+        if not recovery.health_check:
+            return None
+        names = {"ELASTIC_TRAIN_HOST": incarnation.host_name, "ELASTIC_TRAIN_REPLICA": str(self._slot)}
+        try:
+            with (
+                WaitLog(self.events(incarnation), SystemClock()).waiting(
+                    f"the health check of {incarnation.host_name}"
+                ),
+                SiteCommand(recovery.health_check, dict(incarnation.environment) | names) as command,
+            ):
+                await from_storage(command.run, recovery.start_hang_timeout_s)
+        except CommandFailed as error:
+            failure = ReplicaFailure(cause="unhealthy", rank=None, step=0, error=f"{recovery.health_check[0]} {error}")
+            return _record_failure(incarnation, failure)
+        return None
 
     async def _try_to_spawn(self, incarnation: Incarnation, handle: Any) -> ReplicaFailure | None:
         """Start the processes. Return the failure, if there is one."""

@@ -227,9 +227,9 @@ class SyncEvents:
             **({"sources": list(sources)} if sources else {}),
         )
 
-    def on_first_step(self, step: int, device: str) -> None:
+    def on_first_step(self, step: int, device: str, hardware: str) -> None:
         """Log that this incarnation completed its first inner step, on that kind of device."""
-        self.emit("first_step", inner_step=step, device=device)
+        self.emit("first_step", inner_step=step, device=device, hardware=hardware)
 
     def note(self, text: str) -> None:
         """Log a note for the user."""

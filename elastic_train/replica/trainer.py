@@ -156,6 +156,7 @@ class ElasticTrainer(PaddingTrainer):
         for note in filter(None, (self._fallback_note, *quantization_notes(config, self.model_config))):
             self.context.sync_events.note_once(note, self.context.schedule.first, note)
         self.loop = TrainingLoop(self, engine_builder, events=events, drain_request=drain_request)
+        self.metrics_processor.take_pace = partial(self.loop.pace.take, replica_group.gather)
 
     def init_distributed(self) -> ParallelDims:
         """Also let the ranks agree on the experts' exchange. torchtitan calls this before it builds the model."""

@@ -2,6 +2,7 @@
 
 - ``state``: `RunState`, which applies events and metrics records
 - ``records``: the parts of that state: replicas, syncs, quorums, waits, and recoveries with their phases
+- ``hosts``: failures and slowness by host
 - ``timeline``: where a replica's time goes, and the time left
 - ``learning``: the held-out loss from the start on, fences, splits, and spikes of the loss
 - ``outer_steps``: tokens and losses by outer step, thinned in a long run

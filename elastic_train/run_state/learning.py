@@ -278,6 +278,22 @@ class Spike:
 
 
 @dataclass(frozen=True, kw_only=True)
+class Return:
+    """The run went back to a good checkpoint by itself, under the names of run_went_back."""
+
+    t: float
+    cause: str
+    inner_step: int
+    step: int
+    steps: int
+    tokens: int
+
+    @classmethod
+    def of(cls, t: float, event: Record) -> Self:
+        return cls(t=t, **{declared.name: event[declared.name] for declared in fields(cls)[1:]})
+
+
+@dataclass(frozen=True, kw_only=True)
 class Split:
     """Two living replicas committed different models at one outer step."""
 
@@ -301,6 +317,7 @@ class Learning:
         """This log's evaluations by outer step: the recent ones, and the older ones' `ends_and_extremes`."""
         self.fences: list[FenceRecord] = []
         self.spikes: list[Spike] = []
+        self.returns: list[Return] = []
         self.splits: list[Split] = []
         self._outer_steps = outer_steps
         self._source_counts: dict[str, Record] = {}

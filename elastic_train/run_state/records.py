@@ -39,6 +39,12 @@ def number(record: Record, name: str) -> float | None:
     return math.nan if value is None else float(value)
 
 
+def step_tokens_per_s(record: Record, ranks: int) -> float | None:
+    """Return a replica's speed in a record of metrics.jsonl: without its waits, if the record tells them apart."""
+    tps = number(record, "step_tps" if "step_tps" in record else "tps")
+    return None if tps is None else tps * ranks
+
+
 @dataclass(frozen=True, kw_only=True)
 class SyncRecord:
     """One replica's part in an outer step."""
@@ -102,6 +108,33 @@ class Fault:
     @property
     def name(self) -> str:
         return self.spec or f"{self.replica}.{self.rank}/{self.point}:{self.kind}"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Slowdown:
+    """A replica was found to be slow."""
+
+    t: float
+    replica: int
+    rank: int | None
+    hosts: tuple[str, ...]
+    step: int | None
+    times_as_long: float
+    """How much longer its steps took."""
+    than: str
+
+    @classmethod
+    def of(cls, t: float, event: Record) -> Self:
+        """Read a replica_slow event."""
+        return cls(
+            t=t,
+            replica=event["replica"],
+            rank=event.get("rank"),
+            hosts=tuple(event.get("hosts", ())),
+            step=event.get("step"),
+            times_as_long=event["usual_tps"] / event["step_tps"],
+            than=event["than"],
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -223,6 +256,8 @@ class ReplicaView:
     """In percent of the GPU's peak."""
     tokens_per_s: float | None = None
     """Tokens per second of all its ranks."""
+    step_tokens_per_s: float | None = None
+    """The same during its steps, and so without its waits for other replicas. An older log does not tell them apart."""
     tokens: int = 0
     """Trained by this incarnation, committed or not."""
     last_sync: SyncRecord | None = None
@@ -252,6 +287,7 @@ class ReplicaView:
             tflops=number(record, "tflops"),
             mfu=number(record, "mfu"),
             tokens_per_s=None if tps is None else tps * ranks,
+            step_tokens_per_s=step_tokens_per_s(record, ranks),
             tokens=record.get("tokens", self.tokens),
         )
 

@@ -15,7 +15,8 @@ from elastic_train.config.live import LATER_INTERVALS, SYNC_EVERY
 from elastic_train.events import Record
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.run_state.changes import ChangeTracker
-from elastic_train.run_state.learning import Learning, LearningHistory, Subject
+from elastic_train.run_state.hosts import HostTracker
+from elastic_train.run_state.learning import Learning, LearningHistory, Return, Subject
 from elastic_train.run_state.outer_steps import OuterSteps, TrainingLoss
 from elastic_train.run_state.records import (
     CheckpointRecord,
@@ -28,6 +29,7 @@ from elastic_train.run_state.records import (
     RecoveryTracker,
     ReplicaView,
     SlotRecord,
+    Slowdown,
     SyncRecord,
     Validation,
     Waited,
@@ -66,6 +68,7 @@ class RunState:
         self.outer_step = 0
         self.quorum: QuorumRecord | None = None
         self.faults: list[Fault] = []
+        self.slowdowns: list[Slowdown] = []
         self.retired: dict[int, str] = {}
         self.checkpoint: CheckpointRecord | None = None
         self.sync_retries = 0
@@ -102,6 +105,7 @@ class RunState:
         self.outer_steps = OuterSteps()
         self.learning = Learning(self.outer_steps)
         self.changes = ChangeTracker()
+        self.hosts = HostTracker()
         self.sync_times = SyncTimes()
         self._new_slots = 0
         self._first_loss = MeanAtStep(sign=-1)
@@ -143,7 +147,7 @@ class RunState:
     def has_incidents(self) -> bool:
         """Whether this log has a fence, a spike, a split or a loss of the Lighthouse."""
         learning = self.learning
-        return bool(learning.fences or learning.spikes or learning.splits or self.lighthouse_losses)
+        return bool(learning.fences or learning.spikes or learning.splits or learning.returns or self.lighthouse_losses)
 
     @property
     def first_loss(self) -> float | None:
@@ -322,6 +326,7 @@ class RunState:
 
     def _on_run_resumed(self, t: float, event: Record) -> None:
         self.learning.resume_from(LearningHistory.of(event))
+        self.hosts.on_resumed(event.get("troubled_hosts", ()))
         self._on_run_restored(t, event)
 
     def _on_run_restored(self, t: float, event: Record) -> None:
@@ -342,12 +347,16 @@ class RunState:
         self.learning.rewind(self.outer_step)
         self._recoveries.rewind(self.outer_step)
 
+    def _on_run_went_back(self, t: float, event: Record) -> None:
+        self.learning.returns.append(Return.of(t, event))
+
     def _record_return(self, outer_step: int, inner_step: int) -> None:
         """Update `went_back_to` for a restore. A checkpoint from before a syncs_lost may bring those syncs back."""
         is_older = self.checkpoint is not None and self.checkpoint.t < self._syncs_lost_t
         if is_older and inner_step > self.went_back_to[-1]:
             self.went_back_to.pop()
-        if outer_step < self.outer_step:
+        is_on_purpose = any(each.t >= self._restored_t for each in self.learning.returns[-1:])
+        if outer_step < self.outer_step and not is_on_purpose:
             self.went_back_to.append(inner_step)
         self._syncs_lost_t = 0.0
 
@@ -376,6 +385,13 @@ class RunState:
 
     def _on_successor_started(self, t: float, event: Record) -> None:
         self.changes.successors[event["replica"]] = event.get("incarnation", 0) + 1
+
+    def _on_successor_withdrawn(self, t: float, event: Record) -> None:
+        self.changes.moving.discard(event["replica"])
+
+    def _on_replica_slow(self, t: float, event: Record) -> None:
+        self.hosts.on_slow(event)
+        self.slowdowns.append(Slowdown.of(t, event))
 
     def _on_replica_added(self, t: float, event: Record) -> None:
         is_unknown = event["replica"] not in self._slots
@@ -519,6 +535,7 @@ class RunState:
 
     def _on_failure_detected(self, t: float, event: Record) -> None:
         slot, is_current = self._enter_incarnation(event)
+        self.hosts.on_failure(event)
         failed = event.get("incarnation", slot.view.incarnation)
         fault = slot.fault if slot.fault is not None and slot.fault.incarnation == failed else None
         if fault is not None:

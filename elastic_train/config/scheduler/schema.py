@@ -42,7 +42,8 @@ class SchedulerConfig:
     """Timeout for a host to start its worker. After it another host is tried."""
 
     cool_down_s: NonNegative = 60.0
-    """How long a host that has failed or was drained is avoided. On SLURM, a job then waits if no other is free."""
+    """How long a host that has failed or was drained is avoided. Each further fault of that host doubles the time, up
+    to 64 times this value. On SLURM, a job waits meanwhile if no other host is free."""
 
     port: Port = 0
     """Rendezvous port on this machine, to which the hosts of a batch system connect; 0: any free port."""

@@ -50,7 +50,7 @@ class SlurmConfig:
     """Allowed nodes, as a SLURM host list: node[1-8,12]. All others are excluded."""
 
     exclude: str = ""
-    """Nodes to exclude, in addition to those that failed within scheduler.cool_down_s."""
+    """Nodes to exclude, in addition to those that cool down after a failure (scheduler.cool_down_s)."""
 
     nice: Count = 0
     """Nice value, which lowers the jobs' priority."""

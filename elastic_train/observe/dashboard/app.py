@@ -297,6 +297,7 @@ async def _get_vocabulary(_: web.Request) -> web.StreamResponse:
         "PHASES": vocabulary.PHASES,
         "RATE": vocabulary.RATE,
         "TPS": vocabulary.TPS,
+        "STEP_TPS": vocabulary.STEP_TPS,
         "CURVES": palette.CURVES,
     }
     text = "".join(f"export const {name} = {json.dumps(value)};\n" for name, value in shared.items())

@@ -118,6 +118,7 @@ class PageState:
         learning = run_state.learning
         evaluated = (len(learning.validations), run_state.validation)
         incidents = (len(learning.fences), len(learning.splits), run_state.lighthouse_losses, *learning.spikes)
+        incidents += (len(run_state.slowdowns), len(learning.returns))
         events = (tuple(run_state.recoveries), len(run_state.faults), evaluated, incidents, *run_state.changes.made)
         if events != self._past:
             self._past = events

@@ -53,6 +53,10 @@ _FIGURES: Mapping[str, tuple[str, Callable[[ReplicaView], float | None]]] = {
     "memory_bytes": ("Peak memory of the replica's logging rank", lambda view: view.memory_bytes),
     "waiting": ("1 while the replica waits for something external", lambda view: float(bool(view.waits))),
     "tokens_per_second": ("Tokens per second of one device, the same as replica_tps", lambda view: view.tps),
+    "step_tokens_per_second": (
+        "Tokens per second of the whole replica during its steps, without its waits for others",
+        lambda view: view.step_tokens_per_s,
+    ),
 }
 """The metrics of each replica."""
 
@@ -208,6 +212,11 @@ class RunCollector(Collector):
         yield _by_cause("fences", "Times that a replica was excluded from the average", _FENCE_CAUSES, fences)
         yield CounterMetricFamily(
             "elastic_train_loss_spikes", "Spikes of the loss in all replicas together", value=len(learning.spikes)
+        )
+        yield CounterMetricFamily(
+            "elastic_train_slowdowns",
+            "Times that a replica was found to be slow",
+            value=len(history.run_state.slowdowns),
         )
         yield CounterMetricFamily(
             "elastic_train_splits",

@@ -31,7 +31,7 @@ from elastic_train.observe.report.style import (
     light,
     render_picture,
 )
-from elastic_train.observe.vocabulary import ACTIVITIES, PHASES, TPS
+from elastic_train.observe.vocabulary import ACTIVITIES, PHASES, STEP_TPS, TPS
 from elastic_train.run_state.learning import LossPoint
 from elastic_train.run_state.records import Recovery
 from elastic_train.run_state.timeline import ABSENT, ADDED, AWAY, ReplicaCount, Stretch, in_cells
@@ -54,6 +54,7 @@ _BARS_KEPT = 3000
 
 _PANELS = {
     "tps": TPS,
+    "step_tps": STEP_TPS,
     "mfu": "MFU, %",
     "lr": "learning rate",
     "grad_norm": "gradient norm",

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import logging
 import re
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
@@ -21,6 +21,7 @@ from elastic_train import runtime
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.futures import loop_time
 from elastic_train.orchestrator.certificates import authority_of
+from elastic_train.orchestrator.scheduler.failed_hosts import FailedHosts
 from elastic_train.orchestrator.scheduler.interface import Allocation, HostFailed, Scheduler, retry_until_cancelled
 from elastic_train.orchestrator.scheduler.other_code import CodeRefusals, OtherCode, describe_other_code, version_in
 from elastic_train.orchestrator.scheduler.queue import (
@@ -188,6 +189,9 @@ class BatchScheduler(Scheduler):
         if not all(ended):
             await asyncio.sleep(deadline - loop_time())
 
+    def blame(self, hosts: Collection[str]) -> None:
+        self._failed_hosts.blame(hosts, loop_time())
+
     async def close(self) -> None:
         self._rendezvous.close()
         if self._watching is not None:
@@ -305,7 +309,7 @@ class BatchScheduler(Scheduler):
             self._refuse_other_code(job, {worker.host: worker.link.other_version for worker in workers})
             for worker, port in zip(workers, listening, strict=True):
                 if not port.done() or port.result() is None:
-                    self._failed_hosts.record([worker.host], loop_time())
+                    self._failed_hosts.blame([worker.host], loop_time())
                     raise HostFailed(f"{worker.host} called, but did not start a worker: see logs/hosts")
         finally:
             for port in listening:
@@ -365,15 +369,13 @@ class BatchScheduler(Scheduler):
                         runs_since = None
                         if status.reason and _add_if_new(status.reason, reported):
                             self._note(f"{name}: job {job.job_id} waits for hosts: {status.reason}")
-                        if self._excludes(job) and not self._failed_hosts.names(loop_time()):
-                            raise HostFailed(
-                                f"no hosts but the failed {', '.join(job.request.avoid)}, which may serve again"
-                            )
+                        if cooled := sorted({*self._excludes(job)} - {*self._failed_hosts.names(loop_time())}):
+                            raise HostFailed(f"no hosts but the failed {', '.join(cooled)}, which may serve again")
                     case JobPhase.RUNNING:
                         runs_since = runs_since or loop_time()
                         if loop_time() - runs_since > self._settings.start_timeout_s:
                             connected = {worker.host for worker in expected.workers}
-                            self._failed_hosts.record(set(status.hosts) - connected, loop_time())
+                            self._failed_hosts.blame(set(status.hosts) - connected, loop_time())
                             await self._refuse_by_output(job, status.hosts)
                             raise HostFailed(
                                 f"job {job.job_id} runs, but its hosts did not call within scheduler.start_timeout_s = "
@@ -444,30 +446,6 @@ class BatchScheduler(Scheduler):
     async def _run_in_thread(self, call: Callable[[], T]) -> T:
         """Run a blocking call to the batch system in a dedicated thread pool."""
         return await asyncio.get_running_loop().run_in_executor(self._threads, call)
-
-
-class FailedHosts:
-    """Recently failed hosts, by their names in the batch system. Times are seconds of one clock."""
-
-    def __init__(self, cool_down_s: float) -> None:
-        """
-        Args:
-            cool_down_s: how long a failure counts.
-        """
-        self._cool_down_s = cool_down_s
-        self._failed_at: dict[str, float] = {}
-
-    def record(self, names: Iterable[str], now: float) -> None:
-        """Record a failure of these hosts."""
-        self._failed_at |= dict.fromkeys(names, now)
-
-    def names(self, now: float) -> tuple[str, ...]:
-        """Return the hosts that are still cooling down."""
-        return tuple(sorted(name for name, failed_at in self._failed_at.items() if now - failed_at < self._cool_down_s))
-
-    def forget(self) -> None:
-        """Allow all hosts again, because there are no others."""
-        self._failed_at.clear()
 
 
 def _add_if_new(reason: str, reported: set[str]) -> bool:

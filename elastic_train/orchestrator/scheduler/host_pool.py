@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
+from elastic_train.orchestrator.scheduler.failed_hosts import FailedHosts
 from elastic_train.orchestrator.scheduler.worker_scheduler import HostShare
 
 
@@ -15,9 +16,8 @@ class HostPool:
         Args:
             cool_down_s: how long a host that has failed is left alone, if another is free.
         """
-        self._cool_down_s = cool_down_s
+        self.failed = FailedHosts(cool_down_s)
         self._free: dict[str, list[int]] = {host: list(range(replicas_per_host)) for host in hosts}
-        self._failed_at: dict[str, float] = {}
         self._shares = replicas_per_host
         self._removed: dict[str, list[int]] = {}
         """The free shares of removed hosts. A host may be added again while it still has a replica."""
@@ -30,7 +30,7 @@ class HostPool:
     def add(self, host: str) -> None:
         """Offer the shares of a new or removed host."""
         self._free[host] = self._removed.pop(host, list(range(self._shares)))
-        self._failed_at.pop(host, None)
+        self.failed.forgive(host)
 
     def remove(self, host: str) -> None:
         """Offer a host's shares no more. Those in use are given back as usual."""
@@ -45,7 +45,7 @@ class HostPool:
 
     def has_failed(self, host: str, now: float) -> bool:
         """Whether the host is cooling down."""
-        return self._failure_time(host, now) > -float("inf")
+        return host in self.failed.names(now)
 
     def has_room(self, count: int, avoid: Collection[str] = ()) -> bool:
         """Whether ``count`` hosts have a free share, other than those to ``avoid``."""
@@ -54,12 +54,12 @@ class HostPool:
     def take(self, now: float, count: int = 1, avoid: Collection[str] = ()) -> tuple[HostShare, ...]:
         """Take a share of each of the ``count`` hosts with the most free shares; empty if there are too few.
 
-        Among recently failed hosts, prefer the oldest failure.
+        Among recently failed hosts, prefer the one whose cool-down ends first.
         """
         if not self.has_room(count, avoid):
             return ()
         evenly = sorted((host for host in self._free if host not in avoid), key=lambda host: -len(self._free[host]))
-        best = sorted(evenly, key=lambda host: (not self._free[host], self._failure_time(host, now)))[:count]
+        best = sorted(evenly, key=lambda host: (not self._free[host], self.failed.avoided_until(host, now)))[:count]
         if self.groups_that_fit(count) - self.groups_that_fit(count, without=best) > 1:
             # The remaining shares would be concentrated on too few hosts.
             best = evenly[:count]
@@ -69,7 +69,7 @@ class HostPool:
         """Release a share."""
         (self._removed if self.is_leaving(share.host) else self._free)[share.host].append(share.position)
         if failed:
-            self._failed_at[share.host] = now
+            self.failed.record([share.host], now)
 
     def _take(self, host: str) -> HostShare:
         position = min(self._free[host])
@@ -83,8 +83,3 @@ class HostPool:
         while sum(min(shares, groups + 1) for shares in free) >= (groups + 1) * count:
             groups += 1
         return groups
-
-    def _failure_time(self, host: str, now: float) -> float:
-        """Return the time of the host's failure while it cools down, else -inf."""
-        failed_at = self._failed_at.get(host, -float("inf"))
-        return failed_at if now - failed_at < self._cool_down_s else -float("inf")

@@ -101,6 +101,10 @@ class Scheduler(ABC):
                 waits this long.
         """
 
+    def blame(self, hosts: Collection[str]) -> None:
+        """Note that hosts were at fault. A scheduler that chooses hosts avoids them, longer each time."""
+        return
+
     def may_have_hosts(self, avoid: Collection[str] = ()) -> bool:
         """Return False if it is known that one more replica gets no hosts of its own now."""
         return not self.is_local

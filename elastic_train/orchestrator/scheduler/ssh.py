@@ -57,8 +57,11 @@ class SshScheduler(WorkerScheduler):
     def is_leaving(self, host: str) -> bool:
         return self._hosts.is_leaving(host)
 
+    def blame(self, hosts: Collection[str]) -> None:
+        self._hosts.failed.blame(hosts, loop_time())
+
     def has_failed(self, host: str) -> bool:
-        """Whether the host has failed within ``scheduler.cool_down_s``."""
+        """Whether the host is avoided now."""
         return self._hosts.has_failed(host, loop_time())
 
     async def change(self, add: Sequence[str], remove: Sequence[str]) -> list[str]:

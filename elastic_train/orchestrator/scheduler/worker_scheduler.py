@@ -262,6 +262,7 @@ class WorkerScheduler(Scheduler):
                 await started.worker.end()
             if isinstance(started, HostFailed):
                 failed.append((share, started))
+                self.blame([share.host])
             await self._give_back(share, failed=isinstance(started, HostFailed))
         return failed
 

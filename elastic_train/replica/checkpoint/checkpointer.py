@@ -17,6 +17,7 @@ from torchtitan.config import TORCH_DTYPE_MAP
 from elastic_train.config import CheckpointConfig
 from elastic_train.config.live import SYNC_EVERY
 from elastic_train.data.run_data import DATA_FILE
+from elastic_train.data.skips import SKIPS
 from elastic_train.diloco.engine import OuterSync, Sync
 from elastic_train.replica.checkpoint.content import copy_full_state, copy_parameters, estimated_bytes
 from elastic_train.replica.checkpoint.disk_space import room_warning
@@ -149,6 +150,7 @@ class Checkpointer:
             | {
                 ROLES_BY_PLACE: context.incarnation.roles_by_place,
                 SYNC_EVERY: context.schedule.sync_every_before(engine.outer_step),
+                **({SKIPS: context.incarnation.skips} if context.incarnation.skips else {}),
             },
             # The data positions travel with the state, through every failure and resume.
             tokens=int(self._state.dataloader.committed.samples) * context.config.training.seq_len,

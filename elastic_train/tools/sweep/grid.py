@@ -31,6 +31,7 @@ from elastic_train.config.model.schema import is_wrapped
 from elastic_train.config.outer_settings import MERGE_ALPHA
 from elastic_train.config.source_schema import DATASET_FIELDS
 from elastic_train.config.validation_checks import names_held_out_data
+from elastic_train.config.webhook import export_url
 from elastic_train.data.input_checks import has_nothing_to_evaluate
 from elastic_train.data.sources import find_training_sources
 from elastic_train.orchestrator.run_length import RepeatedLengths
@@ -211,6 +212,7 @@ def _load(path: Path, chosen: Mapping[str, str], environ: Mapping[str, str], fin
     """
     load = partial(load_config, path, environ=environ, find_length=find_length)
     loaded = load(chosen)
+    export_url(loaded.config, loaded.webhook)
     config = loaded.config
     if names_held_out_data(config) or chosen.keys() & {_EVALUATE, _HOLDOUT}:
         return loaded

@@ -125,6 +125,9 @@ class _Optimizer:
     def register_step_pre_hook(self, hook: Callable[[], None]) -> None:
         self._hooks.append(hook)
 
+    def register_step_post_hook(self, hook: Callable[[], None]) -> None:
+        """Do nothing: the step takes no time that could be measured."""
+
     def step(self, training: int | None = None) -> None:
         """Follow the gradients, or else move the weight of one of DiLoCo's trainings."""
         for hook in self._hooks:

@@ -171,7 +171,7 @@ WRITTEN: dict[str, tuple[Act, list[dict[str, Any]]]] = {
         ],
     ),
     "first step": (
-        lambda sync_events: sync_events.on_first_step(41, "rocm"),
+        lambda sync_events: sync_events.on_first_step(41, "rocm", "MI355X"),
         [{"event": "first_step", "inner_step": 41, "device": "rocm"}],
     ),
     "note": (lambda sync_events: sync_events.note("a hint"), [{"event": "note", "text": "a hint"}]),

@@ -1,6 +1,6 @@
 // Figures over the same time as the lanes above them.
 
-import { CURVES, TPS } from "/vocabulary.js";
+import { CURVES, STEP_TPS, TPS } from "/vocabulary.js";
 import { count, mfu, moment, seconds, short, significant, size, timeOfDay } from "./format.js";
 
 const RIGHT = 10;
@@ -90,6 +90,7 @@ const CHARTS = [
     fromZero: false,
   },
   { title: TPS[0].toUpperCase() + TPS.slice(1), height: 110, lines: (model, span) => ofReplicas(model, "tps", span), axis: short, value: count },
+  { title: STEP_TPS[0].toUpperCase() + STEP_TPS.slice(1), height: 84, lines: (model, span) => ofReplicas(model, "step_tps", span), axis: short, value: count, isOptional: true },
   { title: "MFU", height: 84, lines: (model, span) => ofReplicas(model, "mfu", span), axis: (value) => `${significant(value)}%`, value: mfu, isOptional: true },
   { title: "Learning rate", height: 84, lines: (model, span) => ofReplicas(model, "lr", span), axis: significant, isOptional: true },
   { title: "Gradient norm", height: 84, lines: (model, span) => ofReplicas(model, "grad_norm", span), axis: significant, isOptional: true },

@@ -4,7 +4,7 @@ export const BUCKETS = ["train", "wait", "sync", "heal", "down", "evaluate", "dr
 export const AWAY = new Set(["down", "heal", "drain", "start", "absent"]);
 // The lists of a lane that point to the pieces of further activities.
 const INDEXED = { evaluating: "evaluate", drained: "drain", added: "start", absent: "absent" };
-const TABLES = ["loss", "tps", "grad_norm", "lr", "memory_bytes", "mfu", "syncs"];
+const TABLES = ["loss", "tps", "grad_norm", "lr", "memory_bytes", "mfu", "step_tps", "syncs"];
 const KEPT = 300;
 
 // Rows over time as columns, of which the first is the time: what the charts draw.

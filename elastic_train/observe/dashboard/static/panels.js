@@ -237,7 +237,7 @@ const COLUMNS = [
   { title: "Restarts", text: (view) => String(view.incarnation) },
   { title: "Step", text: (view) => (view.step ? count(view.step) : "–") },
   { title: "Loss", text: (view) => figure(view.loss) },
-  { title: RATE_TITLE, text: ofSpeed("tokens_per_s", count) },
+  { title: RATE_TITLE, text: ofSpeed("step_tokens_per_s", count) },
   { title: "TPS", text: ofSpeed("tps", count) },
   { title: "MFU", text: ofSpeed("mfu", mfu) },
   { title: "Last sync", text: ({ last_sync }, model) => (last_sync ? since(model, last_sync.t - model.start) : "–") },

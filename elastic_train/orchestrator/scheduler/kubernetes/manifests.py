@@ -23,6 +23,7 @@ from elastic_train.config.path_keys import store_schemes
 from elastic_train.config.scheduler.kubernetes_forms import label
 from elastic_train.config.scheduler.kubernetes_template import with_template_inside
 from elastic_train.config.scheduler.mounts import is_mounted
+from elastic_train.config.webhook import variable_of
 from elastic_train.orchestrator.resume import refuse_step_without_run, toml_without
 from elastic_train.orchestrator.scheduler.kubernetes import objects
 from elastic_train.orchestrator.scheduler.kubernetes.objects import Object, to_yaml
@@ -155,6 +156,11 @@ def manifest_notes(config: RunConfig, code: bytes = b"") -> list[str]:
         notes.append(f"{folder} is on none of scheduler.kubernetes.volumes: logs are lost with the pods")
     if (is_on_volume or is_on_store) and not config.checkpoint.enable:
         notes.append("checkpoint.enable = false: if all replicas die at once, the training is lost")
+    if variable := variable_of(config):
+        notes.append(
+            f"the URL of alerts.webhook is a secret, so these objects lack it: the controller reads {variable} from a "
+            "Secret in scheduler.kubernetes.environment_from"
+        )
     if not config.scheduler.kubernetes.environment_from:
         secret = "put them into a Secret, and name that in scheduler.kubernetes.environment_from"
         if names := [entry for entry in config.scheduler.environment if "=" not in entry]:

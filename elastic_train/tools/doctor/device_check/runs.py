@@ -6,12 +6,14 @@ import itertools
 import statistics
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import Literal
 
 from elastic_train.config import DilocoConfig, RunConfig, to_toml
 from elastic_train.config.accelerator_limits import asks_for_accelerators
 from elastic_train.config.keys import changed, setting_text
 from elastic_train.config.model.schema import shape_of
+from elastic_train.config.schema import AlertsConfig
 from elastic_train.events import Record
 from elastic_train.machine_limits import usable_memory
 from elastic_train.observe.messages import size
@@ -119,7 +121,8 @@ def start_run(
     trial: DeviceTrial, config: RunConfig, variables: Mapping[str, str] | None = None
 ) -> Iterator[WatchedRun]:
     file = trial.folder / "config.toml"
-    file.write_text(to_toml(config), encoding="utf-8")
+    # Its faults are on purpose, and no reason to call anyone.
+    file.write_text(to_toml(replace(config, alerts=AlertsConfig())), encoding="utf-8")
     words = ("elastic_train", "run", file, "--run_dir", trial.folder / "run")
     with trial.start_module("console", *words, variables=variables) as tree:
         trial.logs.append(tree.console)

@@ -13,7 +13,8 @@ import pytest
 from elastic_train.config import EnvironmentProblem, OrchestratorConfig, RunConfig, SchedulerConfig
 from elastic_train.futures import cancel_all
 from elastic_train.orchestrator.scheduler import batch, interface, worker_link
-from elastic_train.orchestrator.scheduler.batch import BatchAllocation, BatchScheduler, FailedHosts
+from elastic_train.orchestrator.scheduler.batch import BatchAllocation, BatchScheduler
+from elastic_train.orchestrator.scheduler.failed_hosts import FailedHosts
 from elastic_train.orchestrator.scheduler.queue import (
     BatchQueue,
     JobLook,

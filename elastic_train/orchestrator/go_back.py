@@ -1,0 +1,195 @@
+"""``recovery.on_spike = "go_back"``: when a spike has lasted, which checkpoint is still good, and what data to skip.
+
+``restore`` carries it out. All data between the checkpoint and the end of the spike is skipped, as the log cannot tell
+which of it was the cause.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Iterator
+
+from elastic_train.config import RunConfig
+from elastic_train.config.derived import global_step_tokens
+from elastic_train.config.mixture import training_sources
+from elastic_train.data.mixing import names_of, steps_by_source
+from elastic_train.data.skips import DataSkip
+from elastic_train.data.sources import reweighted
+from elastic_train.events import Record
+from elastic_train.futures import from_storage
+from elastic_train.orchestrator.restart_policy import RequestRestore
+from elastic_train.orchestrator.run_context import RunContext
+from elastic_train.replica.checkpoint.storage import (
+    Checkpoint,
+    StepFolder,
+    checkpoints_in,
+    is_resumable,
+    valid_checkpoints,
+)
+from elastic_train.replica.checkpoint.unfinished import remove_folder
+from elastic_train.storage.store_path import Location, StoreRefused, location
+
+logger = logging.getLogger(__name__)
+
+SPIKE = "loss_spike"
+"""The cause of such a restore."""
+LASTING_INTERVALS = 3
+"""A spike lasts if the loss is still high after so many further intervals."""
+_HIGH, _USUAL = 1.2, 1.05
+"""Multiples of the loss before the spike, as in ``diloco/common/recent_syncs.py``."""
+_WATCHED_INTERVALS = 16
+"""After a spike the replicas report no other for so long, and none just after a restore. So the watch stays open."""
+_MOST_LOSSES = 4096
+
+
+class GoBack:
+    """Follows the losses in the log."""
+
+    def __init__(self, run: RunContext) -> None:
+        self._run = run
+        self._is_on = run.config.recovery.on_spike == "go_back"
+        self._resumed = run.run_attempt.checkpoint
+        self._losses: dict[int, float] = {}
+        """Of the latest commits, by inner step."""
+        self._usual_loss: float | None = None
+        """Before the last spike; None once that is over."""
+        self._high_until = 0
+        self._proven_step = 0
+        """The step to which the run has gone back before."""
+        self._skipped_steps = 0
+        """How many steps' data it has skipped there."""
+        if self._is_on:
+            run.log.subscribe(self._on_event)
+
+    async def poll(self) -> RequestRestore | None:
+        """Return a request once a spike has lasted, if there is a checkpoint from before it."""
+        if not self._has_lasted():
+            return None
+        reason = f"the loss has stayed high until step {max(self._losses)}"
+        if await self.applies_to(SPIKE):
+            return RequestRestore(SPIKE, reason)
+        self._run.log.emit("note", text=f"warning: {reason}, and there is no checkpoint from before: the run trains on")
+        self._usual_loss = None
+        return None
+
+    async def applies_to(self, cause: str) -> bool:
+        """Return whether a restore for that cause goes back before a bad stretch, and not to the newest checkpoint."""
+        if not self._is_on or cause not in (SPIKE, "non_finite"):
+            return False
+        return await from_storage(_has_resumable, self._candidates())
+
+    async def choose_checkpoint(self) -> Checkpoint | None:
+        """Return the last good checkpoint that is valid, and remove all after it. The replicas must have left."""
+        return await from_storage(_choose, self._candidates(), self._folder)
+
+    async def plan_skip(self, checkpoint: Checkpoint, cause: str, failed_step: int) -> DataSkip:
+        """Return the data to leave out after that checkpoint, and log it. ``failed_step`` is of the last failure."""
+        run, config, first = self._run, self._config, checkpoint.info.step
+        reached = max([first + 1, *self._losses, *([] if cause == SPIKE else [failed_step])])
+        before = self._skipped_steps if first == self._proven_step else 0
+        # If the bad data goes on beyond the last skip, its end is unknown. Doubling finds it within the budget.
+        steps = max(reached - first, before)
+        self._proven_step, self._skipped_steps, self._high_until = first, before + steps, first
+        names, shares = [""], [float(steps)]
+        if run.data is not None:
+            sources = reweighted(run.data.training, training_sources(config))
+            names, shares = names_of(config, sources), steps_by_source(sources, first, first + steps)
+        seq_len = config.training.seq_len
+        samples = tuple(math.ceil(share * global_step_tokens(config) / seq_len) for share in shares)
+        skip = DataSkip(tuple(await from_storage(samples_by_shard, checkpoint.path)), samples)
+        run.log.emit(
+            "run_went_back",
+            cause=cause,
+            outer_step=checkpoint.info.outer_step,
+            inner_step=first,
+            step=reached,
+            path=str(checkpoint.path),
+            steps=steps,
+            tokens=sum(samples) * seq_len,
+            sources=[{"name": name, "tokens": count * seq_len} for name, count in zip(names, samples, strict=True)],
+        )
+        return skip
+
+    @property
+    def _config(self) -> RunConfig:
+        return self._run.changes.committed.config
+
+    @property
+    def _folder(self) -> Location:
+        return location(self._run.config.checkpoint.folder, self._run.folder.path)
+
+    @property
+    def _interval(self) -> int:
+        return self._config.diloco.sync_every_at(max(self._losses, default=0))
+
+    def _on_event(self, event: Record) -> None:
+        match event["event"]:
+            case "loss_spiked" if self._usual_loss is None:
+                self._usual_loss, self._high_until = event.get("usual_loss"), event["inner_step"]
+            case "run_restored" | "syncs_lost":
+                self._losses = {step: loss for step, loss in self._losses.items() if step <= event["inner_step"]}
+            case "sync_committed" if event.get("loss") is not None:
+                self._add_loss(event["inner_step"], event["loss"])
+
+    def _add_loss(self, step: int, loss: float) -> None:
+        self._losses[step] = loss
+        if len(self._losses) > _MOST_LOSSES:
+            del self._losses[next(iter(self._losses))]
+        if self._usual_loss is not None and loss > _HIGH * self._usual_loss:
+            self._high_until = max(self._high_until, step)
+        elif step - self._high_until > _WATCHED_INTERVALS * self._interval:
+            self._usual_loss = None
+
+    def _has_lasted(self) -> bool:
+        if self._usual_loss is None:
+            return False
+        steps, limit = sorted(self._losses, reverse=True), _HIGH * self._usual_loss
+        high = next((steps[:index] for index, step in enumerate(steps) if self._losses[step] <= limit), steps)
+        return bool(high) and high[0] - high[-1] >= LASTING_INTERVALS * self._interval
+
+    def _candidates(self) -> Iterator[Location]:
+        """Return the checkpoints from before the bad stretch, the best first. The iterator reads the storage."""
+        limit = math.inf if self._usual_loss is None else _USUAL * self._usual_loss
+        usual = (step for step, loss in self._losses.items() if loss <= limit)
+        resumed = [] if self._resumed is None else [StepFolder(self._resumed.info.step, self._resumed.path)]
+        last_usual = max([self._proven_step, *usual, *(step for step, _ in resumed)])
+        # Damage at the end of an interval hardly shows in its mean loss. So only the state at its start is proven.
+        proven, folder = max(self._proven_step, last_usual - self._interval), self._folder
+
+        def find() -> Iterator[Location]:
+            checkpoints = [*checkpoints_in(folder), *resumed]
+            yield from (path for step, path in checkpoints if step <= proven)
+            yield from (path for step, path in reversed(checkpoints) if proven < step <= last_usual)
+
+        return find()
+
+
+def samples_by_shard(checkpoint: Location) -> list[int]:
+    """Return the samples of each virtual shard that are in a checkpoint."""
+    # These import torch, which the controller otherwise does without.
+    from elastic_train.data.position import stored_samples
+    from elastic_train.replica.checkpoint.tensor_files import tensor_reader
+
+    return stored_samples(checkpoint, tensor_reader(checkpoint))
+
+
+def _has_resumable(paths: Iterator[Location]) -> bool:
+    try:
+        return any(map(is_resumable, paths))
+    except (OSError, StoreRefused) as error:
+        logger.warning("the checkpoints before the spike cannot be listed: %s", error)
+        return False
+
+
+def _choose(paths: Iterator[Location], folder: Location) -> Checkpoint | None:
+    checkpoint = None
+    try:
+        checkpoint = next(valid_checkpoints(paths, []), None)
+        # A crash before the next checkpoint would otherwise resume from one of these.
+        for step, path in checkpoints_in(folder):
+            if checkpoint is not None and step > checkpoint.info.step:
+                remove_folder(path)
+    except (OSError, StoreRefused) as error:
+        logger.warning("going back in %s has failed in part: %s", folder, error)
+    return checkpoint

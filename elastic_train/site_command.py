@@ -1,0 +1,65 @@
+"""Runs a command of the user's site, such as a health check, without a shell.
+
+It runs below a helper process. So it ends with its caller however that ends, and with all that it has started.
+"""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+from collections.abc import Mapping, Sequence
+
+from elastic_train.helper_process import Helper, Parent
+
+_LONGEST_OUTPUT = 300
+
+
+class CommandFailed(Exception):
+    """A command has not ended with exit code 0 in its time. The message completes its name."""
+
+
+class SiteCommand:
+    """One execution. Leaving the context ends it."""
+
+    def __init__(self, words: Sequence[str], environment: Mapping[str, str] | None = None) -> None:
+        self._words = list(words)
+        self._last_line = ""
+        self._helper = Helper(
+            f"{__name__}:execute",
+            f"runs {words[0]}",
+            raises=CommandFailed,
+            on_output=lambda line: setattr(self, "_last_line", line[:_LONGEST_OUTPUT]),
+            environment=environment,
+        )
+
+    def __enter__(self) -> SiteCommand:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._helper.close()
+
+    def run(self, timeout_s: float, standard_input: bytes = b"") -> None:
+        """Wait for the command's end, or raise CommandFailed with its last line of output."""
+        self._helper.send(self._words, standard_input, timeout_s)
+        failure = self._helper.receive()
+        # This waits for the last of the output.
+        self._helper.close()
+        if failure:
+            raise CommandFailed(f"{failure}: {self._last_line}" if self._last_line else failure)
+
+
+def execute(parent: Parent, words: Sequence[str], standard_input: bytes, timeout_s: float) -> str:
+    """In the helper: return how the command has failed; empty if it has not."""
+    # A remote host's processes block SIGTERM, which `timeout` and the like rely on.
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    try:
+        process = subprocess.Popen(words, stdin=subprocess.PIPE)
+        # Unlike ``subprocess.run``, this does not wait for a killed process, which a GPU's driver may hold for ever.
+        process.communicate(standard_input, timeout_s)
+    except subprocess.TimeoutExpired:
+        return f"has not ended within {timeout_s:g} s"
+    except (OSError, ValueError) as error:
+        return f"cannot be started ({getattr(error, 'strerror', None) or error})"
+    if process.returncode < 0:
+        return f"was killed by signal {-process.returncode}"
+    return f"has ended with exit code {process.returncode}" if process.returncode else ""
