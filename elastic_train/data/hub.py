@@ -19,7 +19,7 @@ from elastic_train.config import EnvironmentProblem
 from elastic_train.data import read_monitor
 from elastic_train.data.selection import Selection, listed
 from elastic_train.helper_process import Helper, Parent
-from elastic_train.storage.store_path import error_chain
+from elastic_train.storage.store_client import error_chain, has_bad_certificate, is_passing_status
 
 if TYPE_CHECKING:
     import datasets
@@ -35,8 +35,6 @@ _FIRST_BYTES = 1 << 25
 _BATCH_RECORDS = 20
 _FIRST_RECORDS_S = 120.0
 
-_TRANSIENT_STATUS = {408, 425, 429}
-"""Transient HTTP statuses below 500: timeout, too early, too many requests."""
 _TRANSIENT_ERRORS = (
     ConnectionError,
     TimeoutError,
@@ -176,13 +174,12 @@ def _transient(error: BaseException) -> BaseException | None:
 
     ``datasets`` reports a hub that is down as a missing file, so the whole chain counts.
     """
-    if huggingface_hub.is_offline_mode():
+    if huggingface_hub.is_offline_mode() or has_bad_certificate(error):
         return None
     errors = list(error_chain(error))
     statuses = {index: status for index, cause in enumerate(errors) if (status := _status(cause)) is not None}
     if statuses:
-        is_transient = all(status >= 500 or status in _TRANSIENT_STATUS for status in statuses.values())
-        return errors[min(statuses)] if is_transient else None
+        return errors[min(statuses)] if all(map(is_passing_status, statuses.values())) else None
     return next((cause for cause in errors if isinstance(cause, _TRANSIENT_ERRORS)), None)
 
 

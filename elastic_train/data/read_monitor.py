@@ -36,6 +36,14 @@ class ReadMonitor:
     def report_retry(self, source: str, error: str) -> None:
         """Report that a read inside ``wait_for_remote`` failed and will be retried."""
 
+    @contextmanager
+    def wait_for_store(self, subject: str) -> Iterator[None]:
+        """As ``wait_for_remote``, for the load of a checkpoint from an object store."""
+        yield
+
+    def record_progress(self) -> None:
+        """Report that a load has read another tensor."""
+
 
 _installed = ReadMonitor()
 _of_thread = threading.local()

@@ -7,4 +7,6 @@
 - ``relay_process``: the program of that process
 - ``watch``: whether a file system answers
 - ``store_path``: paths on object stores, whose requests wait out an outage
+- ``store_client``: the clients behind them, and which of their errors pass
+- ``store_transfer``: large objects, with several requests in flight
 """

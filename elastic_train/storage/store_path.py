@@ -13,14 +13,27 @@ import io
 import logging
 import os
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import cache
+from functools import partial
 from itertools import count
 from pathlib import Path
-from typing import IO, Any, Literal, NamedTuple, TypeVar
+from typing import IO, Any, Literal, NamedTuple, TypeVar, cast
 
 from elastic_train import runtime
+from elastic_train.futures import in_daemon_thread
+from elastic_train.storage.store_client import (
+    CLIENTS,
+    StoreUnreachable,
+    client_of,
+    code_and_status,
+    has_bad_certificate,
+    is_passing,
+    renew_clients,
+    sending_s,
+)
+from elastic_train.storage.store_client import StoreRefused as StoreRefused  # noqa: PLC0414 - every caller needs it
+from elastic_train.storage.store_transfer import ONE_REQUEST_BYTES, Download, S3Upload
 
 logger = logging.getLogger(__name__)
 
@@ -35,29 +48,27 @@ CLIENT_VARIABLES = {
 }
 """The usual variables by which a scheme's client finds its store and its credentials."""
 
-_CLIENTS = {"s3": "s3fs", "gs": "gcsfs"}
 _URL = re.compile(r"[A-Za-z][A-Za-z0-9+]*://")
 _BUCKET = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
 _SECRETS = re.compile(r"(?<=://)\S*(?=@)|(?<=\?)[^\s\"']+")
-_TRANSIENT_CODES = ("RequestTimeout", "ConditionalRequestConflict", "OperationAborted", "NoSuchUpload", "InvalidPart")
-"""S3's errors below status 500 that another attempt mends. A server that has restarted may have lost an upload."""
-_TRANSIENT_TYPES = frozenset(
-    ("ConnectionError", "TimeoutError", "HTTPClientError", "IncompleteReadError", "ResponseParserError")
-) | {"ClientConnectionError", "ClientPayloadError", "TransportError"}
-"""Base classes of Python, botocore, aiohttp and google-auth. By name, since either client may be missing."""
+_LOST_UPLOAD = ("NoSuchUpload", "InvalidPart")
+"""A server that has restarted may have lost an upload or a part. One that dislikes the parts says so each time."""
+_UPLOAD_ATTEMPTS = 3
+_GONE, _PRECONDITION_FAILED, _NOT_IMPLEMENTED = 410, 412, 501
 _CREDENTIALS = {
     "s3": "credentials and endpoint come from the AWS_* variables, ~/.aws or the machine's role",
     "gs": "credentials come from GOOGLE_APPLICATION_CREDENTIALS, gcloud's login or the machine's service account",
 }
+_AUTHORITY = {"s3": "AWS_CA_BUNDLE", "gs": "SSL_CERT_FILE"}
 _PAUSE_S = 2.0
 _FIRST_ANSWER_S = 20.0
 _READ_AHEAD = 1 << 20
-_LARGEST_READ = 64 << 20
-_CLIENTS_LOCK = runtime.Lock()
+_STREAMED_PIECE = 32 << 20
+"""With the 5 MiB of gcsfs, an upload would mostly wait for answers."""
 
 
-class StoreRefused(RuntimeError):
-    """A store cannot be used: its client, the bucket or the permission is missing. The message says what to do."""
+class _UploadLost(StoreRefused):
+    """The store does not know an upload that has begun, or not all of its parts."""
 
 
 class Version(NamedTuple):
@@ -138,8 +149,10 @@ class StorePath:
             raise self._missing()
         return _version(info)
 
-    def open(self, mode: Literal["rb"]) -> io.BufferedReader:
-        return io.BufferedReader(_Download(self), _READ_AHEAD)
+    def open(self, mode: Literal["rb"], expected: Sequence[range] = ()) -> io.BufferedReader:
+        """Open the object. The ``expected`` spans are fetched ahead and in parallel; see ``Download``."""
+        download = Download(self.read_bytes, self.size(), expected)
+        return io.BufferedReader(download, io.DEFAULT_BUFFER_SIZE if expected else _READ_AHEAD)
 
     def read_bytes(self, start: int | None = None, end: int | None = None) -> bytes:
         return bytes(self._request(lambda client: client.cat_file(self.key, start=start, end=end)))
@@ -149,62 +162,43 @@ class StorePath:
 
     def write_bytes(self, content: bytes) -> None:
         """Replace the object, atomically."""
-        self._request(lambda client: client.pipe_file(self.key, content))
+        self._request(lambda client: client.pipe_file(self.key, content, timeout=sending_s(len(content))))
 
     def create(self, content: bytes) -> bool:
-        """Write the object unless there is one. Return whether it has this content now."""
+        """Write the object unless there is one. Return whether it has this content now.
+
+        On a store without conditional writes, two callers at the same moment may both get True.
+        """
         # Some stores ignore the condition, and an attempt whose answer was lost may have succeeded.
         if not self.is_file():
             with contextlib.suppress(FileExistsError):
-                self._request(lambda client: client.pipe_file(self.key, content, mode="create"))
+                if not self._request(partial(self._write_if_new, content)) and not self.is_file():
+                    self.write_bytes(content)
         return self.read_bytes() == content
 
-    def upload(self, fill: Callable[[IO[bytes]], T]) -> T:
-        """Write a large object, which appears only when it is complete. After an outage ``fill`` begins anew.
+    def upload(self, fill: Callable[[IO[bytes]], T], size: int = 0) -> T:
+        """Write a large object, which appears only when it is complete. After an outage ``fill`` may begin anew.
 
-        s3fs sends parts of 50 MiB, and S3 takes 10,000 of them. So an object there may have about 500 GB.
+        Args:
+            size: about how many bytes it will have. If that is unknown, an object on S3 may have 500 GB.
         """
-
-        attempts = count()
-
-        def attempt(client: Any) -> T:
-            if next(attempts):
-                self.parent.abort_uploads(self.__eq__)
-            file = client.open(self.key, "wb")
+        for attempt in count(1):
             try:
-                result = fill(file)
-                file.close()
-            except BaseException:
-                # Closing it, as its finalizer does, would publish the part.
-                file.closed = True
-                with contextlib.suppress(Exception):
-                    file.discard()
-                raise
-            return result
-
-        return self._request(attempt)
+                if self.scheme == "s3":
+                    return self._upload_parts(fill, size)
+                return self._request(partial(self._upload_stream, fill))
+            except _UploadLost as loss:
+                if attempt == _UPLOAD_ATTEMPTS:
+                    raise
+                logger.warning("%s; it begins anew", loss)
+        raise AssertionError("the count has no end")
 
     def abort_uploads(self, is_dead: Callable[[StorePath], bool]) -> None:
         """Abort unfinished uploads below this prefix. S3 lists them apart from the objects, and bills them for ever."""
         if self.scheme != "s3":
             return
-        bucket, _, prefix = f"{self.key}/".partition("/")
-
-        def abort(client: Any) -> None:
-            after: dict[str, str] = {}
-            while True:
-                page = client.call_s3("list_multipart_uploads", Bucket=bucket, Prefix=prefix, **after)
-                for upload in page.get("Uploads", ()):
-                    if is_dead(StorePath(self.scheme, f"{bucket}/{upload['Key']}")):
-                        # Its writer may have just ended it.
-                        with contextlib.suppress(FileNotFoundError):
-                            client.abort_mpu(bucket, upload["Key"], upload["UploadId"])
-                if not page.get("IsTruncated"):
-                    return
-                after = {"KeyMarker": page.get("NextKeyMarker", ""), "UploadIdMarker": page["NextUploadIdMarker"]}
-
         try:
-            self._request(abort)
+            self._request(partial(self._abort_uploads, is_dead))
         except StoreRefused as refusal:
             # This takes permissions of its own, without which checkpoints work all the same.
             logger.warning("unfinished uploads stay, unless the bucket has a lifecycle rule for them: %s", refusal)
@@ -213,31 +207,137 @@ class StorePath:
         with contextlib.suppress(FileNotFoundError):
             self._request(lambda client: client.rm_file(self.key))
 
-    def require(self, *, writes: bool = False) -> None:
-        """Raise StoreRefused unless the store answers soon, and allows what is needed. Only this call times out."""
+    def require(self, *, writes: bool = False) -> list[str]:
+        """Try what a run will do below this prefix, and return notes on what it must do without.
+
+        Only this call does not wait for the store.
+
+        Raises:
+            StoreUnreachable: the store does not answer soon, or is overloaded.
+            StoreRefused: it does not allow what every run needs.
+        """
         probe = self / f".probe-{runtime.token_hex(4)}"
-        outcome = runtime.Future[None]()
+        bucket, _, name = probe.key.partition("/")
+        self._try(lambda client: client.find(bucket, prefix=name))
+        if not writes:
+            return []
 
-        def attempt() -> None:
-            try:
-                client = _client(self.scheme)
-                bucket, _, name = probe.key.partition("/")
-                client.find(bucket, prefix=name)
-                if writes:
+        def write(client: Any) -> None:
+            # The client repeats a request whose answer was lost.
+            with contextlib.suppress(FileExistsError):
+                if not probe._write_if_new(b"probe", client):
                     client.pipe_file(probe.key, b"probe")
-                    client.cat_file(probe.key)
-                    client.rm_file(probe.key)
-                outcome.set_result(None)
-            except Exception as error:
-                outcome.set_exception(error)
 
-        runtime.Thread(target=attempt, name="store check", daemon=True).start()
+        self._try(write)
+        self._try(lambda client: client.cat_file(probe.key, start=1, end=3))
+        notes = self._lacks(probe)
+        self._try(lambda client: client.rm_file(probe.key))
+        return notes
+
+    def _lacks(self, probe: StorePath) -> list[str]:
+        """Try what only some runs need, given an object that exists. Return a note for each thing that is refused."""
+        # Some stores allow one change of an object a second.
+        in_parts = self / f"{probe.name}-parts"
+
+        def overwrite(client: Any) -> None:
+            with contextlib.suppress(FileExistsError):
+                probe._write_if_new(b"again", client)
+                raise StoreRefused("the store has no conditional writes")
+
+        def upload(client: Any) -> None:
+            file = S3Upload(lambda method, **arguments: in_parts._call_s3(method, arguments, client), 0)
+            file.begin()
+            file.write(b"probe")
+            file.close()
+            client.rm_file(in_parts.key)
+
+        trials: dict[str, Callable[[Any], None]] = {"two runs that start at the same moment may both write": overwrite}
+        if self.scheme == "s3":
+            trials[f"no checkpoint is written if a rank's share is above {ONE_REQUEST_BYTES >> 20} MiB"] = upload
+            trials["what a killed writer has uploaded stays"] = partial(self._abort_uploads, in_parts.__eq__)
+        notes = []
+        for consequence, trial in trials.items():
+            try:
+                self._try(trial)
+            except StoreUnreachable:
+                break
+            except StoreRefused as refusal:
+                notes.append(f"at {self}, {consequence}: {refusal}")
+        return notes
+
+    def _try(self, request: Callable[[Any], T]) -> T:
+        """Make a request once, with a short timeout."""
+        outcome = in_daemon_thread(lambda: request(client_of(self.scheme)))
         try:
             error = outcome.exception(_FIRST_ANSWER_S)
         except TimeoutError:
             error = TimeoutError(f"no answer within {_FIRST_ANSWER_S:g} s")
         if error is not None:
             raise self._refusal(error) from None
+        return outcome.result()
+
+    def _write_if_new(self, content: bytes, client: Any) -> bool:
+        """Return False if the store refuses the condition, as Backblaze B2 does. Raise FileExistsError if it fails."""
+        try:
+            client.pipe_file(self.key, content, mode="create", timeout=sending_s(len(content)))
+        except Exception as error:
+            code, status = code_and_status(error)
+            if status == _PRECONDITION_FAILED:
+                raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(self)) from None
+            if status != _NOT_IMPLEMENTED and code != "NotImplemented":
+                raise
+            return False
+        return True
+
+    def _upload_parts(self, fill: Callable[[IO[bytes]], T], size: int) -> T:
+        """An outage repeats only the parts that were in flight."""
+        file = S3Upload(lambda method, **arguments: self._request(partial(self._call_s3, method, arguments)), size)
+        try:
+            result = fill(cast(IO[bytes], file))
+            file.close()
+        except BaseException:
+            if file.upload_id:
+                # If the store is away, the next writer aborts it.
+                with contextlib.suppress(StoreRefused):
+                    self._try(partial(self._call_s3, "abort_multipart_upload", {"UploadId": file.upload_id}))
+            raise
+        return result
+
+    def _upload_stream(self, fill: Callable[[IO[bytes]], T], client: Any) -> T:
+        """Google's resumable upload takes its pieces only in order."""
+        file = client.open(self.key, "wb", block_size=_STREAMED_PIECE)
+        try:
+            result = fill(file)
+            file.close()
+        except BaseException as error:
+            # Closing it, as its finalizer does, would publish the part.
+            file.closed = True
+            has_begun = file.location is not None
+            with contextlib.suppress(Exception):
+                file.discard()
+            if has_begun and (isinstance(error, FileNotFoundError) or code_and_status(error)[1] == _GONE):
+                raise _UploadLost(f"the store has lost the upload of {self}") from None
+            raise
+        return result
+
+    def _call_s3(self, method: str, arguments: dict[str, Any], client: Any) -> Any:
+        bucket, _, name = self.key.partition("/")
+        timeout_s = sending_s(len(arguments.get("Body", b"")))
+        return client.call_s3(method, Bucket=bucket, Key=name, timeout=timeout_s, **arguments)
+
+    def _abort_uploads(self, is_dead: Callable[[StorePath], bool], client: Any) -> None:
+        bucket, _, prefix = f"{self.key}/".partition("/")
+        after: dict[str, str] = {}
+        while True:
+            page = client.call_s3("list_multipart_uploads", Bucket=bucket, Prefix=prefix, **after)
+            for upload in page.get("Uploads", ()):
+                if is_dead(StorePath(self.scheme, f"{bucket}/{upload['Key']}")):
+                    # Its writer may have just ended it.
+                    with contextlib.suppress(FileNotFoundError):
+                        client.abort_mpu(bucket, upload["Key"], upload["UploadId"])
+            if not page.get("IsTruncated"):
+                return
+            after = {"KeyMarker": page.get("NextKeyMarker", ""), "UploadIdMarker": page["NextUploadIdMarker"]}
 
     def _info(self) -> dict[str, Any] | None:
         try:
@@ -250,19 +350,20 @@ class StorePath:
         has_warned = is_renewed = False
         while True:
             try:
-                return request(_client(self.scheme))
+                return request(client_of(self.scheme))
+            except (StoreRefused, FileExistsError):
+                raise
             except Exception as error:
-                code, status = _code_and_status(error)
-                if not _is_transient(error):
+                if not is_passing(error):
+                    code = code_and_status(error)[0]
+                    if code in _LOST_UPLOAD:
+                        raise _UploadLost(f"the store refuses the upload of {self} ({_describe(error)})") from None
                     if isinstance(error, FileNotFoundError) and code != "NoSuchBucket":
                         raise self._missing() from None
-                    if isinstance(error, FileExistsError) or status == 412:
-                        raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(self)) from None
                     if is_renewed:
                         raise self._refusal(error) from None
-                    # A client reads files of credentials only once, and they may have been replaced since.
-                    with _CLIENTS_LOCK:
-                        _client_of.cache_clear()
+                    # The file of credentials may have been replaced.
+                    renew_clients()
                     is_renewed = True
                     continue
                 # Credentials may also expire during an outage.
@@ -280,44 +381,20 @@ class StorePath:
             return error
         if isinstance(error, FileNotFoundError):
             return StoreRefused(f"{self}: there is no bucket {self.key.partition('/')[0]}: create it, or name another")
-        problem = "cannot be reached" if _is_transient(error) else "refuses access"
-        return StoreRefused(f"the store of {self} {problem} ({_describe(error)}): {_CREDENTIALS[self.scheme]}")
+        store, reason, advice = f"the store of {self}", _describe(error), _CREDENTIALS[self.scheme]
+        if is_passing(error):
+            return StoreUnreachable(f"{store} cannot be reached ({reason}): {advice}")
+        if has_bad_certificate(error):
+            return StoreRefused(
+                f"{store} has a bad certificate ({reason}): check {_AUTHORITY[self.scheme]}"
+            )
+        if code_and_status(error)[1] >= _NOT_IMPLEMENTED:
+            return StoreRefused(f"{store} lacks a feature, or room ({reason})")
+        return StoreRefused(f"{store} refuses access ({reason}): {advice}")
 
 
 Location = Path | StorePath
 """A file or folder, on a disk or on a store."""
-
-
-class _Download(io.RawIOBase):
-    """Reads an object by ranges, so that an outage repeats only one of them."""
-
-    def __init__(self, path: StorePath) -> None:
-        self._path, self._size, self._offset = path, path.size(), 0
-
-    def readable(self) -> bool:
-        return True
-
-    def seekable(self) -> bool:
-        return True
-
-    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        self._offset = offset + (0, self._offset, self._size)[whence]
-        return self._offset
-
-    def readall(self) -> bytes:
-        return b"".join(iter(lambda: self._read_next(_LARGEST_READ), b""))
-
-    def readinto(self, buffer: Any) -> int:
-        view = memoryview(buffer).cast("B")
-        piece = self._read_next(min(len(view), _LARGEST_READ))
-        view[: len(piece)] = piece
-        return len(piece)
-
-    def _read_next(self, limit: int) -> bytes:
-        end = min(self._offset + limit, self._size)
-        piece = self._path.read_bytes(self._offset, end) if end > self._offset else b""
-        self._offset += len(piece)
-        return piece
 
 
 def is_url(text: str) -> bool:
@@ -335,7 +412,7 @@ def parse_url(url: str) -> StorePath:
     parts = rest.rstrip("/").split("/")
     if "@" in rest or "?" in rest or ":" in parts[0]:
         raise ValueError("has credentials, a port or options, which logs would show: put them into the environment")
-    if scheme not in _CLIENTS:
+    if scheme not in CLIENTS:
         raise ValueError("is a URL, but of these only s3:// and gs:// are supported: mount it, and write that path")
     if not _BUCKET.fullmatch(parts[0]):
         raise ValueError(f"names no bucket: its name must follow {scheme}://")
@@ -367,52 +444,5 @@ def _version(info: dict[str, Any]) -> Version:
     return Version(int(info["size"]), str(info.get("crc32c") or info.get("ETag", "")).strip('"'))
 
 
-def _client(scheme: str) -> Any:
-    """Return fsspec's file system. Its own cache would keep one for each thread that ever asked."""
-    with _CLIENTS_LOCK:
-        return _client_of(scheme, os.getpid())
-
-
-@cache
-def _client_of(scheme: str, process: int) -> Any:
-    import fsspec
-
-    try:
-        return fsspec.filesystem(scheme, use_listings_cache=False, skip_instance_cache=True)
-    except ImportError as error:
-        # The newest client needs the newest fsspec. Unpinned, pip would take that, although datasets refuses it.
-        client = _CLIENTS[scheme]
-        raise StoreRefused(
-            f"{scheme}:// needs {client}, on every host: pip install {client} fsspec=={fsspec.__version__}"
-        ) from error
-
-
-def error_chain(error: BaseException | None) -> Iterator[BaseException]:
-    """Yield an error and those that led to it. Clients of remote storage wrap the one that tells the reason."""
-    while error is not None:
-        yield error
-        error = error.__cause__ or error.__context__
-
-
-def _code_and_status(error: BaseException) -> tuple[str, int]:
-    """Return S3's code of an error and the HTTP status; empty and 0 if the store gave none."""
-    for cause in error_chain(error):
-        if isinstance(response := getattr(cause, "response", None), dict):
-            status = response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
-            return response.get("Error", {}).get("Code", ""), status
-        if isinstance(status := getattr(cause, "status", None) or getattr(cause, "code", None), int):
-            return "", status
-    return "", 0
-
-
-def _is_transient(error: BaseException) -> bool:
-    """Return whether an error is one of a store that is unreachable or overloaded."""
-    code, status = _code_and_status(error)
-    if status >= 400 or isinstance(error, FileNotFoundError):
-        return status >= 500 or status in (408, 429) or code in _TRANSIENT_CODES
-    types = {kind.__name__ for cause in error_chain(error) for kind in type(cause).__mro__}
-    return code in ("InternalError", "SlowDown") or not types.isdisjoint(_TRANSIENT_TYPES)
-
-
 def _describe(error: BaseException) -> str:
-    return without_secrets(f"{_code_and_status(error)[0] or type(error).__name__}: {' '.join(str(error).split())}")
+    return without_secrets(f"{code_and_status(error)[0] or type(error).__name__}: {' '.join(str(error).split())}")

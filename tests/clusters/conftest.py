@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from elastic_train.storage import store_path
+from elastic_train.storage import store_client
 from scripts.testbed.kubernetes import KubernetesTestbed
 from scripts.testbed.kubernetes_programs import NoCluster
 from scripts.testbed.object_store import ObjectStore
@@ -59,5 +59,5 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ObjectStore]:
             server.up()
         except NoCluster as reason:
             skip_outside_ci(str(reason))
-        stack.callback(store_path._client_of.cache_clear)
+        stack.callback(store_client.renew_clients)
         yield server

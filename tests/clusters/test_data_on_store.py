@@ -24,7 +24,7 @@ from elastic_train.data.loader import training_loader
 from elastic_train.data.resumed_data import resume_data
 from elastic_train.data.run_data import DATA_FILE, pin_data, to_json
 from elastic_train.data.sources import find_source
-from elastic_train.storage import store_path
+from elastic_train.storage import store_client, store_path
 from elastic_train.tools.doctor.paths import judge_data
 from elastic_train.tools.planning.input_notes import input_notes
 from scripts.testbed.launched_run import LaunchedRun
@@ -333,7 +333,7 @@ def test_data_that_cannot_be_used_is_named_at_once(url, secret, words, copies, t
     monkeypatch.chdir(tmp_path)
     if secret:
         monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", secret)
-    store_path._client_of.cache_clear()
+    store_client.renew_clients()
     try:
         for line in (["init", "--data", url], ["run", "llama3_tiny", "--dry_run", "--training.dataset", url]):
             with pytest.raises(SystemExit) as end:
@@ -343,7 +343,7 @@ def test_data_that_cannot_be_used_is_named_at_once(url, secret, words, copies, t
             assert code == (0 if "--dry_run" in line and words == "does not exist" else 2), output
             assert (words in output, "not-the-secret" in output) == (True, False), output
     finally:
-        store_path._client_of.cache_clear()
+        store_client.renew_clients()
 
 
 def test_a_host_that_shares_no_folder_trains_on_a_mixture_and_evaluates(copies, store, tmp_path):

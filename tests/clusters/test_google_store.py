@@ -12,7 +12,7 @@ import pytest
 
 from elastic_train.orchestrator.addresses import ReservedPort
 from elastic_train.replica.checkpoint.storage import check, writes_under_way
-from elastic_train.storage import store_path
+from elastic_train.storage import store_client
 from elastic_train.storage.store_path import StoreRefused, location
 from scripts.testbed.kubernetes_programs import CACHE, run
 from tests.support.checkpoints import Writer, steps_in, value_in
@@ -47,7 +47,7 @@ def bucket(tmp_path, monkeypatch):
         # Otherwise the client looks for this machine's credentials, also at Google's metadata server.
         for scheme in ("gs", "gcs"):
             monkeypatch.setitem(fsspec.config.conf, scheme, {"token": "anon"})
-        stack.callback(store_path._client_of.cache_clear)
+        stack.callback(store_client.renew_clients)
 
         def listens():
             with socket.socket() as probe:

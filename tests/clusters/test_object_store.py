@@ -23,7 +23,7 @@ from elastic_train.replica.checkpoint import completion, retention, storage, ten
 from elastic_train.replica.checkpoint.content import fill
 from elastic_train.replica.checkpoint.storage import check, step_folders, writes_under_way
 from elastic_train.run_state.job_record import earlier_checkpoint_folders
-from elastic_train.storage import store_path
+from elastic_train.storage import store_client
 from elastic_train.storage.store_path import StoreRefused, location
 from elastic_train.tools.doctor.diagnosis import checks_of, run_checks
 from scripts.testbed.launched_run import LaunchedRun, config_path, process_of_rank
@@ -39,7 +39,7 @@ from tests.support.whole_runs import as_flags
 END_S = 200
 OUTAGE_S = float(os.environ.get("OUTAGE_S", "0"))
 PART = 50 << 20
-"""Bytes of a part of an upload."""
+"""Bytes above which an upload has parts."""
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -168,13 +168,13 @@ def test_a_server_that_is_away_delays_a_write_and_a_restore(folder, store, tmp_p
 def test_a_refusal_is_no_missing_checkpoint(folder, monkeypatch):
     Writer(folder).write(1)
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "revoked")
-    store_path._client_of.cache_clear()
+    store_client.renew_clients()
     try:
         for look in (step_folders, lambda folder: check(folder / "step-1"), writes_under_way):
             with pytest.raises(StoreRefused, match="refuses access"):
                 look(folder)
     finally:
-        store_path._client_of.cache_clear()
+        store_client.renew_clients()
 
 
 def test_a_job_goes_on_and_prunes_although_each_run_folder_is_lost(folder, tmp_path):

@@ -7,15 +7,16 @@ import json
 import math
 import re
 import stat
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import IO, Any, NamedTuple
 
 import xxhash
 
 from elastic_train.config.live import ConfigHistory
 from elastic_train.futures import in_daemon_thread
 from elastic_train.storage.store_path import Location, StorePath
+from elastic_train.storage.store_transfer import WHOLE
 
 MANIFEST = "MANIFEST.json"
 MANIFEST_LIMIT = 8 << 20
@@ -159,12 +160,17 @@ def regular_size(path: Location) -> int | None:
     return status.st_size if stat.S_ISREG(status.st_mode) else None
 
 
+def open_for_reading(path: Location, expected: Sequence[range] = WHOLE) -> IO[bytes]:
+    """Open a file of which these spans will be read, in this order. From a store they are fetched ahead."""
+    return path.open("rb", expected) if isinstance(path, StorePath) else path.open("rb")
+
+
 def measure(folder: Location, names: Iterable[str], on_progress: Callable[[], None]) -> Files:
     """Read files in parallel, and return their entries. ``on_progress`` is called after each piece."""
 
     def read(name: str) -> tuple[str, dict[str, Any]]:
         digest = Digest()
-        with (folder / name).open("rb") as file:
+        with open_for_reading(folder / name) as file:
             while piece := file.read(PIECE):
                 digest.update(piece)
                 on_progress()

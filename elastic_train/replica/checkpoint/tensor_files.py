@@ -9,8 +9,9 @@ from __future__ import annotations
 import dataclasses
 import io
 import os
+from collections import defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import IO, Any, TypeVar
 
@@ -20,6 +21,7 @@ from torch.distributed.checkpoint.filesystem import FileSystem
 from torch.distributed.checkpoint.storage import WriteResult
 from torch.futures import Future
 
+from elastic_train.data import read_monitor
 from elastic_train.replica.checkpoint.host_copies import HostCopies
 from elastic_train.replica.checkpoint.manifest_file import (
     PIECE,
@@ -28,28 +30,34 @@ from elastic_train.replica.checkpoint.manifest_file import (
     Digest,
     Files,
     index_name,
+    open_for_reading,
     read_manifest,
 )
 from elastic_train.replica.checkpoint.unfinished import Staging
 from elastic_train.replica.checkpoint.write_progress import WriteProgress
+from elastic_train.storage import store_transfer
 from elastic_train.storage.store_path import Location, StorePath
 
 T = TypeVar("T")
 
 _FLUSH_EVERY = 256 << 20
 """In bytes. One flush of a whole file would show no progress for minutes."""
+_ITEM_BYTES = 2000
+"""About what torch writes around each tensor."""
+_DIRECTORY_BYTES = 1 << 16
+"""Each tensor is a zip file. torch reads its directory, at most so far from its end, before the numbers."""
 
 
 class TensorFiles(dcp.FileSystemWriter):
     """Writes one checkpoint's tensors, as one file for each rank."""
 
-    def __init__(self, staging: Staging, progress: WriteProgress, copies: HostCopies) -> None:
+    def __init__(self, staging: Staging, progress: WriteProgress, copies: HostCopies | None = None) -> None:
         super().__init__(staging.folder.name, sync_files=False)
         self.written: Files = {}
         """In the end, on rank 0: the files of all ranks."""
         self._staging = staging
         self._progress = progress
-        self._copies = copies
+        self._copies = copies or HostCopies()
         self._lent = self.fs = _LentStream()
 
     def write_data(self, plan: dcp.SavePlan, planner: dcp.SavePlanner) -> Future[list[WriteResult]]:
@@ -57,7 +65,10 @@ class TensorFiles(dcp.FileSystemWriter):
         write, reader = super().write_data, _ReadingPlanner(planner, self._copies)
         # Item by item, because torch's writer holds all tensors of a plan until its end.
         plans = [dataclasses.replace(plan, items=[item]) for item in plan.items]
-        results = self._write_file(name, lambda: [result for each in plans for result in write(each, reader).value()])
+        size = sum(_ITEM_BYTES + (item.tensor_storage_size() or 0) for item in plan.items)
+        results = self._write_file(
+            name, lambda: [result for each in plans for result in write(each, reader).value()], size
+        )
         self._copies.finish()
         future: Future[list[WriteResult]] = Future()
         future.set_result([self._measured(result, name) for result in results])
@@ -81,8 +92,8 @@ class TensorFiles(dcp.FileSystemWriter):
         storage_data = dataclasses.replace(result.storage_data, relative_path=name)
         return _MeasuredResult(result.index, result.size_in_bytes, storage_data, self.written[name])
 
-    def _write_file(self, name: str, write: Callable[[], T]) -> T:
-        """Write a file by a function that writes into the lent stream. After a store's outage it is called anew."""
+    def _write_file(self, name: str, write: Callable[[], T], size: int = 0) -> T:
+        """Write a file by a function that writes into the lent stream. After a store's outage it may be called anew."""
         path = self._staging.folder / name
 
         def fill(file: IO[bytes]) -> T:
@@ -101,16 +112,59 @@ class TensorFiles(dcp.FileSystemWriter):
 
         with self._progress.in_storage():
             if isinstance(path, StorePath):
-                return path.upload(fill)
+                return path.upload(fill, size)
             with path.open("wb") as file:
                 return fill(file)
 
 
 def tensor_reader(folder: Location) -> dcp.FileSystemReader:
     """Return a reader of the checkpoint in a folder, which may also be one of torchtitan."""
-    reader = dcp.FileSystemReader(folder.name)
-    reader.fs = _FilesIn(folder)
-    return reader
+    return _TensorReader(folder)
+
+
+class _TensorReader(dcp.FileSystemReader):
+    """Reads each file from front to back, and tells the rank's monitor. So a long load is not taken for a hang."""
+
+    def __init__(self, folder: Location) -> None:
+        super().__init__(folder.name)
+        self._folder = folder
+        self._lent = self.fs = _LentStream()
+
+    def read_metadata(self, *args: Any, **kwargs: Any) -> dcp.Metadata:
+        with self._waiting():
+            name = TORCH_INDEX
+            with suppress(CorruptCheckpoint):
+                name = index_name(read_manifest(self._folder).files)
+            with open_for_reading(self._folder / name) as self._lent.stream:
+                return super().read_metadata(*args, **kwargs)
+
+    def read_data(self, plan: dcp.LoadPlan, planner: dcp.LoadPlanner) -> Future[None]:
+        by_file = defaultdict(list)
+        for item in plan.items:
+            stored = self.storage_data[item.storage_index]
+            by_file[stored.relative_path].append((range(stored.offset, stored.offset + stored.length), item))
+        with self._waiting():
+            for name, items in by_file.items():
+                items.sort(key=lambda entry: entry[0].start)
+                expected = [part for span, _ in items for part in _in_reading_order(span)]
+                with open_for_reading(self._folder / name, expected) as self._lent.stream:
+                    for _, item in items:
+                        super().read_data(dataclasses.replace(plan, items=[item]), planner)
+                        read_monitor.current().record_progress()
+        future: Future[None] = Future()
+        future.set_result(None)
+        return future
+
+    def _waiting(self) -> AbstractContextManager[None]:
+        is_on_store = isinstance(self._folder, StorePath)
+        return read_monitor.current().wait_for_store(f"checkpoint {self._folder}") if is_on_store else nullcontext()
+
+
+def _in_reading_order(span: range) -> tuple[range, ...]:
+    """Return the parts of a stored tensor. One that takes a single request stays whole."""
+    if len(span) <= store_transfer.PIECE:
+        return (span,)
+    return span[-_DIRECTORY_BYTES:], span[:-_DIRECTORY_BYTES]
 
 
 class _ReadingPlanner(dcp.DefaultSavePlanner):
@@ -174,9 +228,9 @@ class _HashingStream(io.RawIOBase):
 
 
 class _LentStream(FileSystem):
-    """Gives torch's writer the stream that is open. The staging makes its folders and its renaming needless."""
+    """Gives torch the stream that is open. The staging makes its writer's folders and renaming needless."""
 
-    stream: _HashingStream
+    stream: Any
 
     @contextmanager
     def create_stream(self, path: str | os.PathLike[str], mode: str) -> Iterator[io.IOBase]:
@@ -190,21 +244,3 @@ class _LentStream(FileSystem):
 
     def exists(self, path: str | os.PathLike[str]) -> bool:
         return False
-
-
-class _FilesIn(FileSystem):
-    """Opens the files of one folder for torch's reader."""
-
-    def __init__(self, folder: Location) -> None:
-        self._folder = folder
-
-    def concat_path(self, path: str | os.PathLike[str], suffix: str) -> str:
-        if suffix == TORCH_INDEX:
-            with suppress(CorruptCheckpoint):
-                return index_name(read_manifest(self._folder).files)
-        return suffix
-
-    @contextmanager
-    def create_stream(self, path: str | os.PathLike[str], mode: str) -> Iterator[Any]:
-        with (self._folder / os.fspath(path)).open("rb") as file:
-            yield file

@@ -153,8 +153,16 @@ class RankMonitor(ReadMonitor):
     def wait_for_remote(self, source: str) -> Iterator[None]:
         # Do not blame the previous record for a hub that fails or hangs.
         self._heartbeat.set_data_record("")
-        with self._heartbeat.during(Phase.DATA), self._waits.waiting(f"dataset {source}"):
+        with self.wait_for_store(f"dataset {source}"):
             yield
+
+    @contextmanager
+    def wait_for_store(self, subject: str) -> Iterator[None]:
+        with self._heartbeat.during(Phase.DATA), self._waits.waiting(subject):
+            yield
+
+    def record_progress(self) -> None:
+        self._heartbeat.record_progress(self._heartbeat.sample().phase)
 
     def report_retry(self, source: str, error: str) -> None:
         self._waits.set_reason(error)

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from elastic_train.config import load_config
-from elastic_train.storage import store_path
+from elastic_train.storage import store_client, store_path
 from elastic_train.tools.doctor.diagnosis import checks_of, run_checks
 
 URL = "s3://bucket/run"
@@ -22,7 +22,7 @@ def without_the_extra(tmp_path, monkeypatch):
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("fsspec.filesystem", no_client)
-    store_path._client_of.cache_clear()
+    store_client.renew_clients()
     for name in store_path.CLIENT_VARIABLES["s3"]:
         monkeypatch.delenv(name, raising=False)
     for name, value in (KEYS | {"AWS_ENDPOINT_URL": "http://127.0.0.1:9"}).items():

@@ -4,6 +4,7 @@ import errno
 import os
 import pickle
 import re
+import ssl
 import subprocess
 import sys
 import threading
@@ -21,7 +22,7 @@ from s3fs.errors import translate_boto_error
 
 from elastic_train.cli import main
 from elastic_train.config import ConfigError, load_config
-from elastic_train.storage import store_path
+from elastic_train.storage import store_client, store_path
 from elastic_train.storage.store_path import StorePath, StoreRefused, location, parse_url, without_secrets
 from scripts.docs_site import ROOT
 
@@ -101,12 +102,16 @@ def answer(status, code):
     return translate_boto_error(boto.ClientError(response, "GetObject"))
 
 
+def caused(error, cause):
+    error.__cause__ = cause
+    return error
+
+
 @pytest.mark.parametrize(
     ("error", "outcome"),
     [
         (answer(503, "SlowDown"), b"later"),
         (answer(500, "InternalError"), b"later"),
-        (answer(404, "NoSuchUpload"), b"later"),
         (boto.EndpointConnectionError(endpoint_url="http://user:hunter2@store"), b"later"),
         (boto.ReadTimeoutError(endpoint_url="http://store"), b"later"),
         (aiohttp.ServerDisconnectedError(), b"later"),
@@ -114,6 +119,10 @@ def answer(status, code):
         (answer(404, "NoSuchKey"), FileNotFoundError),
         (answer(404, "NoSuchBucket"), StoreRefused),
         (answer(400, "ExpiredToken"), StoreRefused),
+        (answer(501, "NotImplemented"), StoreRefused),
+        (answer(507, "XMinioStorageFull"), StoreRefused),
+        (caused(boto.SSLError(endpoint_url="https://store", error=""), ssl.SSLCertVerificationError()), StoreRefused),
+        (caused(boto.SSLError(endpoint_url="https://store", error=""), ssl.SSLEOFError()), b"later"),
         (answer(403, "AccessDenied"), StoreRefused),
         (boto.NoCredentialsError(), StoreRefused),
         (OSError(errno.EIO, "Forbidden"), StoreRefused),
@@ -128,7 +137,7 @@ def test_only_a_missing_object_is_missing(error, outcome, monkeypatch, caplog):
                 raise errors.pop()
             return b"later"
 
-    monkeypatch.setattr(store_path, "_client", lambda scheme: Client())
+    monkeypatch.setattr(store_path, "client_of", lambda scheme: Client())
     monkeypatch.setattr(store_path, "_PAUSE_S", 0.0)
     try:
         result = StorePath("s3", "bucket/key").read_bytes()
@@ -168,7 +177,7 @@ def test_renewed_credentials_are_read(tmp_path, monkeypatch):
         "no_proxy": "127.0.0.1",
     }.items():
         monkeypatch.setenv(name, value)
-    store_path._client_of.cache_clear()
+    store_client.renew_clients()
     try:
         for server.key in ("FIRST", "SECOND"):
             file.write_text(f"[default]\naws_access_key_id={server.key}\naws_secret_access_key=x\n")
@@ -177,6 +186,6 @@ def test_renewed_credentials_are_read(tmp_path, monkeypatch):
         with pytest.raises(StoreRefused, match="ExpiredToken"):
             StorePath("s3", "bucket/key").write_bytes(b"x")
     finally:
-        store_path._client_of.cache_clear()
+        store_client.renew_clients()
         server.shutdown()
         server.server_close()
