@@ -3,6 +3,7 @@
 The run:
 
 - ``run``: checks a config, creates the run folder, and starts the manager
+- ``patience``: lets a job wait out an outage of its scheduler or store
 - ``manager``: the whole run, from start to shutdown
 - ``slots``: starts and removes slots, as the run grows and shrinks
 - ``run_changes``: publishes the changes of a live run, and follows their commits

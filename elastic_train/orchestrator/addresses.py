@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 from elastic_train import runtime
 from elastic_train.clock import Clock
 from elastic_train.config import EnvironmentProblem, RunConfig
+from elastic_train.orchestrator.patience import JOB_PATIENCE_S
 from elastic_train.orchestrator.remote_shell import RemoteShell
 
 _ANSWER_S = 5.0
@@ -20,8 +21,6 @@ _ANSWER_S = 5.0
 _RETRY_S = 1.0
 _PATIENCE_S = 10.0
 """A script may have started the Lighthouse just before the run."""
-_JOB_PATIENCE_S = 1800.0
-"""A controller's job starts unattended, also in mid-training, and is not queued again once it has failed."""
 _LOOKUPS = 16
 """Hosts that are resolved at the same time."""
 _ANY_PORT = 9
@@ -141,7 +140,7 @@ def await_lighthouse(
         address: "": there is none.
         is_job: whether the controller is a scheduler's job, which waits much longer.
     """
-    timeout_s = _JOB_PATIENCE_S if is_job else _PATIENCE_S
+    timeout_s = JOB_PATIENCE_S if is_job else _PATIENCE_S
     deadline, reported = clock.monotonic() + timeout_s, ""
     while address and (problem := lighthouse_problem(address)):
         if clock.monotonic() + _RETRY_S >= deadline:

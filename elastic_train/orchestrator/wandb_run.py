@@ -29,7 +29,7 @@ from elastic_train.run_state.learning import LossPoint
 from elastic_train.run_state.state import RunState
 from elastic_train.storage.atomic_file import write_atomically
 from elastic_train.storage.line_file import to_json_value
-from elastic_train.storage.store_path import Location, StorePath
+from elastic_train.storage.store_path import Location, StorePath, StoreRefused
 
 logger = logging.getLogger(__name__)
 
@@ -74,6 +74,8 @@ class WandbRun:
                 (files / WANDB_FILE).write_bytes(json.dumps(identity).encode())
         except OSError as error:
             self._note(f"{error.filename}: {error.strerror}; to resume at Weights & Biases, set WANDB_RUN_ID")
+        except StoreRefused as refusal:
+            self._note(f"{refusal}; to resume at Weights & Biases, set WANDB_RUN_ID")
         config = dataclasses.asdict(run.config)
         # Its commands and variables may contain secrets.
         del config["scheduler"]

@@ -20,13 +20,17 @@ END_S = 10.0
 
 _SLOW_S = 30.0
 _RETRY_S = 60.0
+_REFUSALS = ("AuthenticationError", "UsageError", "UnsupportedError")
+"""wandb's errors for a missing or wrong key, or a wrong setting."""
+_REFUSED_ATTEMPTS = 30
+"""Time enough to read the note and log in."""
 _KEPT = "Training goes on, and the metrics are sent when it answers"
 
 
 def send(
     settings: dict[str, Any], rows: Iterable[dict[str, Any]], note: Callable[[str], None], ended: runtime.Event
 ) -> None:
-    """Connect, then log all rows and finish the run. Give up if connecting fails after the training has ``ended``."""
+    """Connect, then log all rows and finish the run. Give up after many refusals, or once training has ``ended``."""
     try:
         import wandb
     except ImportError as error:
@@ -53,14 +57,18 @@ def _connect(init: Callable[[], Any], note: Callable[[str], None], ended: runtim
     slow = runtime.Timer(_SLOW_S, note, [f"Weights & Biases has not answered for {_SLOW_S:g} s. {_KEPT}"])
     slow.daemon = True
     slow.start()
-    noted = False
+    noted, refusals = False, 0
     while True:
         is_last = ended.is_set()
         try:
             return init()
         except Exception as error:  # wandb has no common base class for its errors
+            reason = next(iter(str(error).splitlines()), "")[:300].rstrip(".")
+            refusals += type(error).__name__ in _REFUSALS
+            if refusals == _REFUSED_ATTEMPTS:
+                note(f"Weights & Biases keeps refusing this run ({type(error).__name__}: {reason})")
+                return None
             if not noted:
-                reason = next(iter(str(error).splitlines()), "")[:300].rstrip(".")
                 note(f"Weights & Biases gets no metrics yet ({type(error).__name__}: {reason}). {_KEPT}")
                 noted = True
         finally:

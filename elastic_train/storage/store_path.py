@@ -385,9 +385,7 @@ class StorePath:
         if is_passing(error):
             return StoreUnreachable(f"{store} cannot be reached ({reason}): {advice}")
         if has_bad_certificate(error):
-            return StoreRefused(
-                f"{store} has a bad certificate ({reason}): check {_AUTHORITY[self.scheme]}"
-            )
+            return StoreRefused(f"{store} has a bad certificate ({reason}): check {_AUTHORITY[self.scheme]}")
         if code_and_status(error)[1] >= _NOT_IMPLEMENTED:
             return StoreRefused(f"{store} lacks a feature, or room ({reason})")
         return StoreRefused(f"{store} refuses access ({reason}): {advice}")

@@ -294,7 +294,7 @@ def test_a_store_that_is_away_is_waited_for_and_not_needed_later(copies, tokeniz
         endpoint, once = f"http://127.0.0.1:{closed.getsockname()[1]}", {"retries": {"total_max_attempts": 1}}
         away = s3fs.S3FileSystem(endpoint_url=endpoint, config_kwargs=once, skip_instance_cache=True)
         away.retries = 1
-        patch.setattr(store_path, "_client", lambda scheme: away)
+        patch.setattr(store_path, "client_of", lambda scheme: away)
         for thread in hosts:
             thread.start()
             assert waits.acquire(timeout=END_S)
@@ -303,7 +303,7 @@ def test_a_store_that_is_away_is_waited_for_and_not_needed_later(copies, tokeniz
         thread.join(END_S)
     assert len(prepared) == 2
 
-    monkeypatch.setattr(store_path, "_client", lambda scheme: pytest.fail("a prepared host asks the store"))
+    monkeypatch.setattr(store_path, "client_of", lambda scheme: pytest.fail("a prepared host asks the store"))
     for config, data in zip(configs, run_data, strict=True):
         prepare(data, print)
         loader = training_loader(config, data.without_files(), slot=0).build(**settings_of(config, data))

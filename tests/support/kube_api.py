@@ -70,6 +70,8 @@ class KubeApi:
     used: list[tuple[str, str]] = field(default_factory=list)
     """Verb and resource of each request, as a Role has them."""
     failures: list[Failure] = field(default_factory=list)
+    retry_after: str = ""
+    """The header of that name in each error."""
     on_deletion: Callable[[str], None] | None = None
     """Told the name of a pod that is to end; without it, ``finish`` ends it."""
     changed: threading.Condition = field(default_factory=threading.Condition)
@@ -335,6 +337,8 @@ def kube_api(namespace: str = "") -> Iterator[KubeApi]:
             with contextlib.suppress(OSError):
                 self.send_response(status)
                 self.send_header("Content-Length", str(len(raw)))
+                if api.retry_after and status >= 400:
+                    self.send_header("Retry-After", api.retry_after)
                 self.end_headers()
                 self.wfile.write(raw)
 

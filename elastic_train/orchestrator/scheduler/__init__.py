@@ -74,7 +74,7 @@ def check_scheduler(config: RunConfig) -> None:
     """
     Raises:
         EnvironmentProblem: the scheduler's tools are missing or do not work, or its hosts' accelerators cannot train
-            the config.
+            the config. ``patience.is_outage`` tells whether that may pass.
     """
     if problem := accelerator_problem(config):
         raise EnvironmentProblem(problem)

@@ -29,7 +29,7 @@ with job_lock(pathlib.Path(sys.argv[1]), on_wait=print, on_lost=print):
 @pytest.fixture(params=["disk", "store"])
 def folder(request, tmp_path, monkeypatch):
     bucket = Bucket()
-    monkeypatch.setattr(store_path, "_client", lambda scheme: bucket)
+    monkeypatch.setattr(store_path, "client_of", lambda scheme: bucket)
     return tmp_path / "lock" if request.param == "disk" else StorePath("s3", "bucket/run/.lock")
 
 

@@ -45,7 +45,7 @@ class Bucket(MemoryFileSystem):
 @pytest.fixture(autouse=True)
 def bucket(monkeypatch):
     bucket = Bucket()
-    monkeypatch.setattr(store_path, "_client", lambda scheme: bucket)
+    monkeypatch.setattr(store_path, "client_of", lambda scheme: bucket)
     monkeypatch.setattr(resume, "_check_fit", lambda checkpoint, config: None)
     monkeypatch.setattr(StorePath, "require", lambda self: None)
 

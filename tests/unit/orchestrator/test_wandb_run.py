@@ -4,6 +4,7 @@ import asyncio
 import json
 import os
 import shutil
+import threading
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -170,6 +171,20 @@ def test_rows_wait_until_the_service_answers(tmp_path: Path, monkeypatch: pytest
     assert len(train(tmp_path / "run", monkeypatch, after_note=True)) == 5
     (note,) = notes(tmp_path / "run")
     assert note.startswith("Weights & Biases gets no metrics yet (OSError: 503). Training goes on")
+
+
+@pytest.mark.parametrize(("name", "outcome"), [("AuthenticationError", None), ("CommError", "run")])
+def test_a_refusal_is_not_retried_for_ever(name: str, outcome: str | None, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(wandb_sender, "_RETRY_S", 0.0)
+    errors, said = [type(name, (Exception,), {})("no")] * 100, []
+
+    def init() -> str:
+        if errors:
+            raise errors.pop()
+        return "run"
+
+    assert wandb_sender._connect(init, said.append, threading.Event()) == outcome
+    assert (f"keeps refusing this run ({name}: no)" in said[-1]) == (outcome is None)
 
 
 def test_the_end_does_not_wait_for_a_service_that_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -32,6 +32,8 @@ MISSING = (
 _TIMEOUT_S = (4.0, 10.0)
 """To connect, and for each piece of an answer."""
 _LOG_TIMEOUT_S = (4.0, 4.0)
+_BUSY_RETRIES = 3
+_LONGEST_PAUSE_S = 8.0
 _LOG_LINES = 5000
 _LOG_BYTES = 8 << 20
 _ALL = "All"
@@ -230,9 +232,24 @@ def _configuration(settings: KubernetesConfig, environ: Mapping[str, str]) -> An
             f"the cluster's credentials cannot be read ({error}): set scheduler.kubernetes.kubeconfig and .context, "
             "or run in a pod with a service account"
         ) from error
-    # The caller handles timeouts and retries.
-    configuration.retries = False
+    configuration.retries = _retry_if_busy()
     return configuration
+
+
+def _retry_if_busy() -> Any:
+    """Return the rule that repeats a request which the server has put off. The caller handles every other failure."""
+    from urllib3 import Retry
+
+    class RetryIfBusy(Retry):
+        # Only this status says that nothing was done, so that a request that creates something may be repeated too.
+        RETRY_AFTER_STATUS_CODES = frozenset([429])
+
+        def parse_retry_after(self, retry_after: str) -> float:
+            return min(super().parse_retry_after(retry_after), _LONGEST_PAUSE_S)
+
+    return RetryIfBusy(
+        _BUSY_RETRIES, connect=False, read=False, redirect=False, other=0, allowed_methods=None, raise_on_status=False
+    )
 
 
 def _raw(timeout_s: tuple[float, float] = _TIMEOUT_S) -> dict[str, Any]:

@@ -76,8 +76,8 @@ class SkypilotQueue(BatchQueue):
             EnvironmentProblem: SkyPilot is not installed where it should be, or does not answer.
         """
         try:
-            answer = self._ask("check", timeout_s=_CHECK_TIMEOUT_S)
-        except QueueUnreachable as error:
+            answer = self._ask("check", timeout_s=_CHECK_TIMEOUT_S, if_missing=JobRefused)
+        except (JobRefused, QueueUnreachable) as error:
             raise EnvironmentProblem(f'scheduler.kind = "skypilot": {error}') from error
         logger.info("SkyPilot %s answers", _text(answer, "version"))
 
@@ -114,8 +114,18 @@ class SkypilotQueue(BatchQueue):
         except QueueUnreachable as error:
             logger.warning("cluster %s may come up, and takes itself down again: %s", cluster, error)
 
-    def _ask(self, question: str, *, timeout_s: float = _TIMEOUT_S, **arguments: Any) -> dict[str, Any]:
+    def _ask(
+        self,
+        question: str,
+        *,
+        timeout_s: float = _TIMEOUT_S,
+        if_missing: type[Exception] = QueueUnreachable,
+        **arguments: Any,
+    ) -> dict[str, Any]:
         """
+        Args:
+            if_missing: raised if SkyPilot is not installed. Once it has answered, that may be a passing upgrade.
+
         Raises:
             JobRefused: SkyPilot does not launch it.
             QueueUnreachable: there is no answer.
@@ -137,7 +147,7 @@ class SkypilotQueue(BatchQueue):
         except subprocess.TimeoutExpired as error:
             raise QueueUnreachable(f"SkyPilot did not answer within {timeout_s:g} s") from error
         except OSError as error:
-            raise QueueUnreachable(_missing(python, error.strerror or str(error))) from error
+            raise if_missing(_missing(python, error.strerror or str(error))) from error
         try:
             answer = parse_json(completed.stdout)
         except ValueError as error:
@@ -145,7 +155,7 @@ class SkypilotQueue(BatchQueue):
             raise QueueUnreachable(f"SkyPilot's program ended with {completed.returncode}: {stderr_tail}") from error
         match answer:
             case {"missing": str(reason)}:
-                raise QueueUnreachable(_missing(python, reason))
+                raise if_missing(_missing(python, reason))
             case {"refused": str(reason)}:
                 raise JobRefused(reason)
             case {"failed": str(reason)}:

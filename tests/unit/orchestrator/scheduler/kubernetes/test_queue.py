@@ -10,6 +10,7 @@ import pytest
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.config.scheduler.kubernetes_schema import KubernetesConfig
+from elastic_train.orchestrator.patience import is_outage
 from elastic_train.orchestrator.scheduler.kubernetes import api as kubernetes_api
 from elastic_train.orchestrator.scheduler.kubernetes.queue import (
     POD_NAME_VARIABLE,
@@ -389,6 +390,19 @@ def test_the_check_tells_what_is_missing(api, make_queue, tmp_path, monkeypatch)
     monkeypatch.setitem(sys.modules, "kubernetes", None)
     with pytest.raises(EnvironmentProblem, match=r"pip install 'kubernetes>=37,<38'"):
         make_queue().check()
+
+
+def test_only_a_request_that_is_put_off_is_repeated_and_only_a_few_times(api, make_queue, monkeypatch):
+    monkeypatch.setattr("elastic_train.orchestrator.scheduler.kubernetes.api._LONGEST_PAUSE_S", 0.001)
+    api.retry_after = "3600"
+    api.failures.append(Failure("POST", "/pods$", 429, "TooManyRequests", times=3))
+    make_queue().check()
+
+    for status, attempts, passes in [(429, 4, True), (503, 1, True), (403, 1, False)]:
+        api.failures[:] = [failure := Failure("POST", "/pods$", status, times=10)]
+        with pytest.raises(EnvironmentProblem, match=str(status)) as raised:
+            make_queue().check()
+        assert (10 - failure.times, is_outage(raised.value)) == (attempts, passes)
 
 
 def test_nothing_global_of_the_client_is_changed(make_queue):

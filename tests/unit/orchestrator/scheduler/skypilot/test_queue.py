@@ -15,6 +15,7 @@ import pytest
 from elastic_train.config import ConfigError, EnvironmentProblem, load_config
 from elastic_train.config.scheduler.skypilot_schema import SkypilotConfig
 from elastic_train.orchestrator import monarch_env
+from elastic_train.orchestrator.patience import is_outage
 from elastic_train.orchestrator.scheduler.queue import JobPhase, JobRefused, JobRequest, QueueUnreachable
 from elastic_train.orchestrator.scheduler.skypilot import queue as skypilot
 from elastic_train.orchestrator.scheduler.skypilot.queue import SkypilotQueue, task_of
@@ -259,7 +260,7 @@ def test_a_program_that_hangs_or_breaks_is_unreachable(cloud, make_queue, monkey
     cloud.python.write_text("#!/bin/sh\necho broken >&2; exit 3\n")
     with pytest.raises(QueueUnreachable, match="ended with 3: broken"):
         queue.look(JOB)
-    monkeypatch.setattr(SkypilotQueue._ask, "__kwdefaults__", {"timeout_s": 0.1})
+    monkeypatch.setitem(SkypilotQueue._ask.__kwdefaults__, "timeout_s", 0.1)
     cloud.python.write_text(f'#!/bin/sh\nexec "{shutil.which("sleep")}" 60\n')
     with pytest.raises(QueueUnreachable, match="did not answer within"):
         queue.look(JOB)
@@ -271,8 +272,9 @@ def test_the_check_says_what_to_install(cloud, make_queue, monkeypatch):
     with pytest.raises(EnvironmentProblem, match=r"pip install skypilot .*scheduler\.skypilot\.sdk_python"):
         make_queue(sdk_python="/nowhere/python").check()
     cloud.python.write_text(f'#!/bin/sh\nexec "{sys.executable}" -S "$@"\n')
-    with pytest.raises(EnvironmentProblem, match="has no skypilot"):
+    with pytest.raises(EnvironmentProblem, match="has no skypilot") as raised:
         make_queue().check()
+    assert not is_outage(raised.value)
     assert make_queue(sdk_python="").describe(job_request())
 
 

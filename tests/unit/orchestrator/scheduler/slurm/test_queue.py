@@ -14,6 +14,7 @@ import pytest
 
 from elastic_train.config import EnvironmentProblem, RunConfig, SchedulerConfig
 from elastic_train.config.scheduler.slurm_schema import SlurmConfig
+from elastic_train.orchestrator.patience import is_outage
 from elastic_train.orchestrator.scheduler.queue import JobLook, JobPhase, JobRefused, JobRequest, QueueUnreachable
 from elastic_train.orchestrator.scheduler.slurm import commands
 from elastic_train.orchestrator.scheduler.slurm.queue import SlurmQueue
@@ -254,8 +255,9 @@ def test_a_command_that_does_not_answer_is_given_up(cluster, queue_of, monkeypat
 def test_the_check_reports_missing_or_unreachable_slurm(cluster, monkeypatch) -> None:
     cluster.answer("squeue", (0, "", ""), (1, "", AWAY))
     commands.check()
-    with pytest.raises(EnvironmentProblem, match="but SLURM does not answer: Unable to contact"):
+    with pytest.raises(EnvironmentProblem, match="but SLURM does not answer: Unable to contact") as raised:
         commands.check()
+    assert is_outage(raised.value)
     monkeypatch.setenv("PATH", "/nowhere")
     with pytest.raises(EnvironmentProblem, match="there is no sbatch here: start on a login node"):
         commands.check()
