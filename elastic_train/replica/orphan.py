@@ -85,7 +85,7 @@ class OrphanGuard:
         os._exit(1)
 
     def _keep_last_commit(self) -> None:
-        mark = orphan_mark(self._context.checkpoint_folder)
+        mark = orphan_mark(self._context.checkpoint_folder, self._context.incarnation.slot)
         if self._context.rank != 0:
             self._write_when_stopped()
             return

@@ -1,11 +1,13 @@
 """Shows in the checkpoint folder that orphans still hold a commit: nothing else connects them with the next controller.
 
-All orphans of a run rewrite one small file. A controller that would go on from the folder waits until it stands still.
+Each slot's orphan rewrites a small file of its own, as some stores allow only one change of an object a second. A
+controller that would go on from the folder waits until all stand still.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
 from elastic_train.clock import Clock
@@ -17,7 +19,8 @@ POLL_S = 0.5
 NOTICE_S = 3.0
 """From the moment that a rank is an orphan until its mark is in the checkpoint folder."""
 
-_NAME = ".orphans.alive"
+_PREFIX, _SUFFIX = ".orphans", ".alive"
+"""The orphans of earlier releases share one file, with nothing between these."""
 _UNREADABLE = object()
 _DEAD_AFTER_S = 4 * PULSE_S
 """After so long without a change, the file is one that dead processes have left."""
@@ -66,14 +69,14 @@ class PulseWatch:
         )
 
 
-def orphan_mark(folder: Location) -> Pulse:
+def orphan_mark(folder: Location, slot: int) -> Pulse:
     """Return the pulse of an orphan."""
-    return Pulse(folder / _NAME, PULSE_S)
+    return Pulse(folder / f"{_PREFIX}-{slot}{_SUFFIX}", PULSE_S)
 
 
 def watch_orphans(folder: Location, clock: Clock) -> PulseWatch:
     """Return a watch that is alive while orphans may still write into ``folder``."""
-    # The first orphan that ends removes the file, and the others write it again.
+    # An orphan that ends may remove a file that another one shares, and writes again.
     return PulseWatch(partial(_mark_in, folder), clock, absent_s=1.5 * PULSE_S)
 
 
@@ -83,7 +86,11 @@ def watch_writes(folder: Location, clock: Clock) -> PulseWatch:
 
 
 def _mark_in(folder: Location) -> bytes | None:
-    try:
-        return (folder / _NAME).read_bytes()
-    except (FileNotFoundError, NotADirectoryError):
-        return None
+    """Return all marks as one. Those that a full disk has refused come first."""
+    marks = []
+    with suppress(FileNotFoundError, NotADirectoryError):
+        for path in folder.iterdir():
+            if path.name.startswith(_PREFIX) and path.name.endswith(_SUFFIX):
+                with suppress(FileNotFoundError):
+                    marks.append(path.read_bytes())
+    return b"".join(sorted(marks)) if marks else None

@@ -11,7 +11,7 @@ import pytest
 from elastic_train.config import RunConfig
 from elastic_train.events import EventLog
 from elastic_train.orchestrator.orphan_wait import await_orphans
-from elastic_train.replica.orphan_mark import PulseWatch, orphan_mark
+from elastic_train.replica.orphan_mark import PulseWatch, orphan_mark, watch_orphans
 from tests.support.clocks import ManualClock
 from tests.support.skipping import skip_outside_ci
 
@@ -20,7 +20,7 @@ REMOTE = dataclasses.replace(LOCAL, scheduler=dataclasses.replace(LOCAL.schedule
 
 
 def waited_s(folder: Path, config: RunConfig, *, finished=False, marked=(math.inf, math.inf), removes=True) -> float:
-    clock, mark = ManualClock(), orphan_mark(folder / "checkpoint").path
+    clock, mark = ManualClock(), orphan_mark(folder / "checkpoint", 0).path
     mark.parent.mkdir()
     if not removes:
         mark.write_text("of processes that were killed")
@@ -47,6 +47,21 @@ def waited_s(folder: Path, config: RunConfig, *, finished=False, marked=(math.in
 
 def test_stale_orphan_mark_does_not_shorten_the_wait(tmp_path: Path) -> None:
     assert waited_s(tmp_path, REMOTE, removes=False) == 28
+
+
+@pytest.mark.parametrize("living", [1, "of an earlier release"])
+def test_each_slot_has_its_own_mark_and_any_that_changes_counts(tmp_path: Path, living: int | str) -> None:
+    clock, marks = ManualClock(), {slot: orphan_mark(tmp_path, slot).path for slot in range(3)}
+    marks["of an earlier release"] = tmp_path / ".orphans.alive"
+    for mark in marks.values():
+        mark.write_text("dead")
+    watch, looks = watch_orphans(tmp_path, clock), []
+    for content in ("1", "2", "3", "3"):
+        marks[living].write_text(content)
+        clock.advance(60)
+        looks.append(watch.poll_alive())
+
+    assert (len(set(marks.values())), looks) == (4, [True, True, True, False])
 
 
 def test_storage_stall_or_error_is_not_taken_for_the_end_of_the_orphans() -> None:
@@ -107,7 +122,7 @@ def full_disk(tmp_path: Path) -> Iterator[Path]:
 
 
 def test_orphan_mark_works_on_a_full_disk_and_the_user_is_told(tmp_path: Path, full_disk: Path) -> None:
-    clock, mark, messages = ManualClock(), orphan_mark(full_disk), []
+    clock, mark, messages = ManualClock(), orphan_mark(full_disk, 0), []
     (tmp_path / "config.toml").touch()
 
     def sleep(seconds: float) -> None:
