@@ -18,7 +18,7 @@ from elastic_train.config import EnvironmentProblem
 CACHE_VARIABLE = "ELASTIC_TRAIN_CACHE"
 
 _LOCK_POLL_S = 5.0
-_PARTS = ("code", "counts", "data", "holdout", "tokenizers", "tokens")
+_PARTS = ("counts", "data", "holdout", "tokenizers", "tokens")
 """The subfolders that get entries. In a shared cache, another user may have made them."""
 
 Progress = Callable[[str], None]

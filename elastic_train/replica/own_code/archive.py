@@ -8,18 +8,22 @@ from __future__ import annotations
 
 import importlib.machinery
 import io
+import os
 import site
+import stat
 import sys
 import sysconfig
+import tempfile
 import zipfile
 from collections.abc import Collection, Iterator
+from contextlib import suppress
 from importlib.metadata import packages_distributions
 from pathlib import Path
 
 import xxhash
 
 from elastic_train.config import ConfigError
-from elastic_train.data.host_cache.folder import cache_folder, create_once
+from elastic_train.storage.atomic_file import write_atomically
 
 CODE_FILE = "code.zip"
 """The archive in a run's folder."""
@@ -91,11 +95,21 @@ def use(code: bytes) -> None:
     """Let this process import from an archive first. It is unpacked, since some libraries read a module's file."""
     if not code:
         return
+    folder = _private_folder() / xxhash.xxh3_128_hexdigest(code)
+    with zipfile.ZipFile(io.BytesIO(code)) as archive:
+        for name in archive.namelist():
+            # Even if it is there: a cleaner of temporary files removes old ones.
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
+            write_atomically(folder / name, archive.read(name))
+    sys.path.insert(0, str(folder))
 
-    def unpack(folder: Path) -> None:
-        with zipfile.ZipFile(io.BytesIO(code)) as archive:
-            archive.extractall(folder)
 
-    sys.path.insert(
-        0, str(create_once(cache_folder() / "code" / xxhash.xxh3_128_hexdigest(code), unpack, lambda _: None))
-    )
+def _private_folder() -> Path:
+    """Return a folder that no other user can write. The data cache would not do, as users may share it."""
+    # One for all processes, since those that are killed remove nothing.
+    folder = Path(tempfile.gettempdir(), f"elastic_train-code-{os.getuid()}")
+    with suppress(FileExistsError):
+        folder.mkdir(mode=0o700)
+    status = folder.lstat()
+    is_private = stat.S_ISDIR(status.st_mode) and status.st_uid == os.getuid() and not status.st_mode & 0o077
+    return folder if is_private else Path(tempfile.mkdtemp(prefix=f"{folder.name}-"))

@@ -41,9 +41,9 @@ def generate(
 
     disable_progress_bar()
     try:
-        tokenizer = AutoTokenizer.from_pretrained(folder)
-        model_class = auto_class(AutoConfig.from_pretrained(folder)) or AutoModelForCausalLM
-        model = model_class.from_pretrained(folder, dtype="auto").to(detect().type)
+        tokenizer = AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
+        model_class = auto_class(AutoConfig.from_pretrained(folder, trust_remote_code=False)) or AutoModelForCausalLM
+        model = model_class.from_pretrained(folder, dtype="auto", trust_remote_code=False).to(detect().type)
     except (OSError, ValueError, SafetensorError) as error:
         raise EnvironmentProblem(f"transformers cannot read the model in {folder}: {error}") from error
     set_seed(seed)
