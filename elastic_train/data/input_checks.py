@@ -43,7 +43,13 @@ from elastic_train.data.sources import (
     texts_in,
     with_template,
 )
-from elastic_train.data.tokenization.tokenizer import Tokenizer, folds_of, refuse_bare_vocabulary, try_tokenizer
+from elastic_train.data.tokenization.tokenizer import (
+    Tokenizer,
+    folds_of,
+    refuse_bare_vocabulary,
+    token_ids,
+    try_tokenizer,
+)
 
 _TRIAL_FILES = 4
 _TRIAL_RECORDS = 16
@@ -302,7 +308,9 @@ def check_tokens(config: RunConfig, source: Source, *, previews: bool = True) ->
     assets, notes = config.model.hf_assets_path, list[str]()
     if source.kind == "tokens":
         try:
-            notes = check_token_files(source.paths, Tokenizer.read(assets).size if assets else EMBEDDED_VOCABULARY)
+            vocabulary = Tokenizer.read(assets).size if assets else EMBEDDED_VOCABULARY
+            named = token_ids(Path(assets).expanduser()).values() if assets else ()
+            notes = check_token_files(source.paths, vocabulary, [token for token in named if token is not None])
         except EnvironmentProblem as problem:
             raise EnvironmentProblem(f"{source.selection.key}: {problem}") from problem
     elif source.has_records and not source.as_earlier_release:

@@ -38,6 +38,8 @@ _FAULT_BYTES = 2 << 20
 _CHECKED_TOKENS = 8 << 20
 _CHECK_WINDOW = 16 << 10
 _LEAST_CHECKED = 1 << 10
+_LONG_DOCUMENT = 1 << 20
+"""In tokens. A shorter file without borders may well be one document."""
 _RESTORE = "restore the file as it was at the start of the run"
 
 
@@ -187,11 +189,14 @@ class TokenSpan(NamedTuple):
 class TokenFiles:
     """The ids of all files in a row. Files are opened when they are read, and need no closing."""
 
-    def __init__(self, files: Sequence[TokenFile], vocabulary: int, end_token: int) -> None:
+    def __init__(
+        self, files: Sequence[TokenFile], vocabulary: int, end_token: int, begin_token: int | None = None
+    ) -> None:
         self._files = [file for file in files if file.tokens]
         self._starts = [0, *accumulate(file.tokens for file in self._files)]
         self._vocabulary = vocabulary
         self._end_token = end_token
+        self._begin_token = None if begin_token == end_token else begin_token
         # A later reader of the same path must not get the map of a file that was replaced since.
         self._owner = object()
         self.count = self._starts[-1]
@@ -200,7 +205,8 @@ class TokenFiles:
         """Return ``length`` ids from ``start`` on, and the ascending offsets in them at which a document begins.
 
         The first file follows the last. A document begins with each file, and where its index says. In a file without
-        an index, one begins after each end token. The offsets include 0 only if a document begins there.
+        an index, one begins after each end token, and at each begin token: llm.c's files for Llama 3 have only those.
+        The offsets include 0 only if a document begins there.
 
         Raises:
             TokenError: an id is beyond the vocabulary, or a file has shrunk or cannot be read.
@@ -229,9 +235,11 @@ class TokenFiles:
                 before = max(first - 1, 0)
                 offsets = (opened.ids[before : stop - 1] == self._end_token).nonzero()[0].tolist()
                 shift = done - first + before + 1
+                if self._begin_token is not None:
+                    begins += (done + (piece == self._begin_token).nonzero()[0]).tolist()
             begins += [offset + shift for offset in offsets]
             done += stop - first
-        return TokenSpan(ids, np.array(list(dict.fromkeys(begins)), np.int64))
+        return TokenSpan(ids, np.array(sorted(set(begins)), np.int64))
 
 
 class _FileCheck(NamedTuple):
@@ -241,10 +249,14 @@ class _FileCheck(NamedTuple):
     highest_id: int
     is_unfinished: bool
     has_loss_mask: bool
+    has_borders: bool
 
 
-def check_token_files(paths: Sequence[Location], vocabulary: int | None) -> list[str]:
+def check_token_files(paths: Sequence[Location], vocabulary: int | None, borders: Sequence[int] = ()) -> list[str]:
     """Check the files, and ids from offsets spread over each: all ids of small data. Return notes for the user.
+
+    Args:
+        borders: the ids that end or begin a document, if they are known.
 
     Raises:
         EnvironmentProblem: as ``describe`` does, or an id is beyond the vocabulary.
@@ -254,16 +266,17 @@ def check_token_files(paths: Sequence[Location], vocabulary: int | None) -> list
     on_store = any(is_url(file.path) for file in files)
 
     def check(file: TokenFile) -> _FileCheck:
-        highest, is_unfinished = 0, False
+        highest, is_unfinished, has_borders = 0, False, bool(file.index_kind)
         for first, ids in _samples(file, total):
             highest = max(highest, int(ids.max()))
             if vocabulary is not None and (highest >= vocabulary or ids.min() < 0):
                 raise EnvironmentProblem(_beyond(file, first, ids, vocabulary))
+            has_borders = has_borders or any(border in ids for border in borders)
             # nanoGPT and dolma create a file at its full size, and then fill it.
             if first + len(ids) == file.tokens >= _LEAST_CHECKED and not ids[-_LEAST_CHECKED:].any():
                 is_unfinished = True
         has_loss_mask = file.path.endswith(".ds") and file_exists(location_of(f"{file.path}.loss"))
-        return _FileCheck(file, highest, is_unfinished, has_loss_mask)
+        return _FileCheck(file, highest, is_unfinished, has_loss_mask, has_borders)
 
     results = map_in_parallel(check, files, on_store=on_store)
     highest = max((result.highest_id for result in results), default=0)
@@ -277,6 +290,11 @@ def check_token_files(paths: Sequence[Location], vocabulary: int | None) -> list
     notes = [f"{_named(affected)} {remark}" for remark, affected in remarks.items() if affected]
     if inferred := [file for file in files if file.inferred and file.tokens]:
         notes.append(f"{_named(inferred)} no header or index; the content shows ids of {8 * inferred[0].width} bits")
+    if borders and total >= _LONG_DOCUMENT * len(files) and not any(result.has_borders for result in results):
+        notes.append(
+            "the checked ids have no end token and no begin token, so a token also attends to the documents before its "
+            "own: check that model.hf_assets_path is the tokenizer that made the files"
+        )
     if vocabulary is not None and total >= vocabulary > 2 * (highest + 1):
         notes.append(
             f"the highest id found in the token files is {highest:,}, but the vocabulary has {vocabulary:,} tokens: "

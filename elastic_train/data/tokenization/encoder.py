@@ -41,6 +41,7 @@ class Encoder:
         end_token = tokenizer.token_to_id(named["eos_token"])
         assert end_token is not None, "loading a tokenizer adds the tokens that its config names"
         self.end_token = end_token
+        self.begin_token: int | None = tokenizer.token_to_id(named["bos_token"]) if "bos_token" in named else None
         self._template = ChatTemplate(chat_template, named, added_tokens(tokenizer)) if chat_template else None
 
     @classmethod

@@ -152,6 +152,22 @@ def test_large_data_is_checked_at_its_ends_and_between(tmp_path, monkeypatch, wr
     assert ids[int(str(caught.value).split(" at token ")[1].split()[0].replace(",", ""))] == 60_000
 
 
+@pytest.mark.parametrize(("before", "after", "begin"), [([1], [], 1), ([1], [END], 1), ([], [END], END)])
+def test_a_begin_token_begins_a_document_unless_it_is_the_end_token(tmp_path, before, after, begin):
+    documents = [[*before, *range(3, 4 + length), *after] for length in range(9)]
+    assert_reads(TokenFiles(describe([write_llmc(tmp_path / "a", documents)]), VOCABULARY, END, begin), documents)
+
+
+@pytest.mark.parametrize(
+    ("write", "borders", "is_noted"),
+    [(write_llmc, [1, END], True), (write_llmc, [1, 7], False), (write_llmc, [], False), (write_megatron, [1], False)],
+)
+def test_data_without_any_border_is_noted(tmp_path, monkeypatch, write, borders, is_noted):
+    monkeypatch.setattr(token_files, "_LONG_DOCUMENT", 100)
+    notes = check_token_files([write(tmp_path / "a", [list(range(3, 200))])], 200, borders)
+    assert ["no end token and no begin token" in note for note in notes] == [True] * is_noted
+
+
 def test_empty_bare_unfinished_and_masked_files_are_noted(tmp_path):
     def notes(*paths: Path) -> str:
         return "\n".join(check_token_files(paths, 5000))
