@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 import random
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import aiohttp
@@ -17,12 +18,15 @@ from huggingface_hub.errors import HfHubHTTPError, RepositoryNotFoundError
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data import read_monitor
+from elastic_train.data.host_cache import hub_answers
 from elastic_train.data.selection import Selection, listed
 from elastic_train.helper_process import Helper, Parent
 from elastic_train.storage.store_client import error_chain, has_bad_certificate, is_passing_status
 
 if TYPE_CHECKING:
     import datasets
+
+logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -34,6 +38,9 @@ _FIRST_BYTES = 1 << 25
 """Records may be whole books, or have images."""
 _BATCH_RECORDS = 20
 _FIRST_RECORDS_S = 120.0
+_REVISION_ATTEMPTS = 3
+_LISTING_S = 600.0
+"""The hub counts requests over five minutes, so a listing may have to wait that long."""
 
 _TRANSIENT_ERRORS = (
     ConnectionError,
@@ -83,13 +90,17 @@ def revision_of(dataset: str, key: str = "training.dataset") -> str:
     """
     if huggingface_hub.is_offline_mode():
         return ""
-    try:
-        return huggingface_hub.HfApi().dataset_info(dataset, timeout=_REQUEST_TIMEOUT_S).sha or ""
-    except RepositoryNotFoundError as error:
-        # This includes gated datasets.
-        raise EnvironmentProblem(missing_dataset_message(dataset, key)) from error
-    except (HfHubHTTPError, *_TRANSIENT_ERRORS):
-        return ""
+    for attempt in range(_REVISION_ATTEMPTS):
+        time.sleep(attempt * _FIRST_PAUSE_S)
+        try:
+            return huggingface_hub.HfApi().dataset_info(dataset, timeout=_REQUEST_TIMEOUT_S).sha or ""
+        except RepositoryNotFoundError as error:
+            # This includes gated datasets.
+            raise EnvironmentProblem(missing_dataset_message(dataset, key)) from error
+        except (HfHubHTTPError, *_TRANSIENT_ERRORS) as error:
+            if _transient(error) is None:
+                break
+    return ""
 
 
 def open_stream(dataset: str, selection: Selection, revision: str) -> datasets.IterableDataset:
@@ -101,6 +112,7 @@ def open_stream(dataset: str, selection: Selection, revision: str) -> datasets.I
     """
     import datasets
 
+    hub_answers.install()
     splits = datasets.load_dataset(
         dataset,
         name=selection.subset or None,
@@ -146,6 +158,31 @@ def read_in_helper(parent: Parent, dataset: str, selection: Selection, revision:
         if len(records) >= _FIRST_RECORDS or size >= _FIRST_BYTES:
             break
     return records
+
+
+def listing_of(dataset: str, selection: Selection, revision: str) -> tuple[tuple[str, bytes], ...]:
+    """Return the answers that opening a dataset needs (``hub_answers``); none if the hub does not give them."""
+    if huggingface_hub.is_offline_mode():
+        return ()
+    function = f"{__name__}:list_in_helper"
+    try:
+        with Helper(function, f"lists {dataset}", raises=EnvironmentProblem, expected=(Exception,)) as helper:
+            helper.send(dataset, selection, revision)
+            return tuple(helper.receive(timeout_s=_LISTING_S))
+    except EnvironmentProblem as problem:
+        # The hosts may have other access to the hub. If not, their ranks report why.
+        logger.warning("each host lists %s itself: %s", dataset, problem)
+        return ()
+
+
+def list_in_helper(parent: Parent, dataset: str, selection: Selection, revision: str) -> list[tuple[str, bytes]]:
+    import datasets
+
+    datasets.disable_progress_bars()
+    # A controller without a route to the hub must not hold up hosts that have one.
+    is_reachable = bool(revision_of(dataset))
+    read_with_retries(dataset, partial(open_stream, dataset, selection, revision), patient=is_reachable)
+    return list(hub_answers.used.items())
 
 
 def missing_dataset_message(dataset: str, key: str) -> str:

@@ -6,7 +6,7 @@ The file list is stored with the run and in its checkpoints (``DATA_FILE``). A r
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
@@ -24,6 +24,8 @@ from elastic_train.storage.store_path import Location
 
 DATA_FILE = "data.json"
 """In the folders of runs and checkpoints."""
+_APART = ("files", "listing")
+"""The fields of a source that are not stored with the others."""
 _SHARDS_PER_READER = 3
 """At the largest size. A run can then have 1, 2, 3 or 4 times its first readers, and give all equally many shards."""
 
@@ -144,6 +146,21 @@ def pin_source(source: Source) -> Source:
         raise EnvironmentProblem(f"{error.filename} cannot be read ({error.strerror}): repair or remove it") from error
 
 
+def with_listings(data: RunData, progress: Callable[[str], None]) -> RunData:
+    """List each dataset on the hub, so that the hosts that get this data need not."""
+
+    def listed(source: Source) -> Source:
+        if source.on_hub is None:
+            return source
+        from elastic_train.data.hub import listing_of
+
+        progress(f"data: listing the files of {source.name}")
+        return replace(source, listing=listing_of(*source.on_hub, source.key))
+
+    validation = None if data.validation is None else listed(data.validation)
+    return replace(data, training=tuple(map(listed, data.training)), validation=validation)
+
+
 def with_files(source: Source, files: Sequence[DataFile]) -> Source:
     """Return a dataset of just these files.
 
@@ -182,7 +199,7 @@ def to_json(data: RunData) -> str:
     """Return the content of ``DATA_FILE``: one line for each file."""
     datasets = []
     for source in data.sources:
-        fields = {key: value for key, value in asdict(source.without_files()).items() if key != "files"}
+        fields = {key: value for key, value in asdict(source.without_files()).items() if key not in _APART}
         files = ",\n".join(map(json.dumps, source.files))
         datasets.append(f'{json.dumps(fields)[:-1]}, "files": [\n{files}]}}')
     tokenizer = None if data.tokenizer is None else asdict(data.tokenizer)

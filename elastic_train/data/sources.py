@@ -11,7 +11,7 @@ import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from itertools import islice
 from pathlib import Path
@@ -54,6 +54,7 @@ STDLIB = "stdlib"
 TITAN_DATASETS = {"c4": "", "c4_test": "tests/assets/c4_test", "c4_validation": ""}
 _TITAN_PARTS = {"c4": ("en", "train"), "c4_test": ("", "train"), "c4_validation": ("en", "validation")}
 """The subset and the split that torchtitan reads of each."""
+_C4 = "allenai/c4"
 
 _HUB_NAME = re.compile(r"\w[\w.-]*/[\w.-]+")
 _WITH_COLUMNS = ("json", "csv", *TABLES)
@@ -90,6 +91,9 @@ class Source:
 
     files: tuple[DataFile, ...] = ()
     """Of local data, in the order in which they are read."""
+
+    listing: tuple[tuple[str, bytes], ...] = field(default=(), repr=False)
+    """Of data on the hub: its answers about the files, on their way to the hosts (``run_data.with_listings``)."""
 
     split: str = ""
     """The split that these files are, if any."""
@@ -140,6 +144,15 @@ class Source:
         return self.kind in ("hub", "torchtitan")
 
     @property
+    def on_hub(self) -> tuple[str, Selection] | None:
+        """Return its name on the hub and the part that is read; None if it is somewhere else."""
+        if self.kind != "torchtitan":
+            return (self.name, self.selection) if self.kind == "hub" else None
+        name, (subset, split) = self.path or TITAN_DATASETS[self.name] or _C4, _TITAN_PARTS[self.name]
+        is_there = _may_be_on_hub(name) and not os.path.exists(name)
+        return (name, replace(self.selection, subset=subset, split=split)) if is_there else None
+
+    @property
     def is_local(self) -> bool:
         """Return whether the dataset is made of files of the user's, on a disk or on a store."""
         return self.kind == "tokens" or self.kind in SUFFIXES.values()
@@ -187,7 +200,7 @@ class Source:
 
     def without_files(self) -> Source:
         """Return the dataset without the list of its files."""
-        return replace(self, files=())
+        return replace(self, files=(), listing=())
 
 
 def reweighted(sources: Sequence[Source], configs: Mapping[str, SourceConfig]) -> tuple[Source, ...]:

@@ -8,6 +8,7 @@
 - ``stored_texts``: reads any part of converted documents
 - ``token_counts``: counts their tokens, and packs a small dataset of conversations
 - ``token_copies``: copies the token files of an object store
+- ``hub_answers``: the hub's listing of a dataset
 - ``holdout_files``: the record of held-out documents, with those to evaluate on
 - ``holdout_search``: finds them in a streamed dataset
 - ``corpus``: the embedded corpus and its tokenizer

@@ -70,6 +70,11 @@ def prepare(data: RunData, progress: Progress) -> None:
             _check_corpus(source)
         elif source.is_local:
             ensure_prepared(source, progress)
+        elif source.listing:
+            # The import takes a second.
+            from elastic_train.data.host_cache import hub_answers
+
+            hub_answers.keep(source.listing)
         if source.holdout:
             ensure_holdout(source, progress)
         if source.seed is not None and not source.is_streamed:

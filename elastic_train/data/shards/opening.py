@@ -23,6 +23,7 @@ from elastic_train.data.files.layouts import has_fields
 from elastic_train.data.files.token_files import TokenFiles
 from elastic_train.data.files.token_formats import TokenFile
 from elastic_train.data.holdout import NOTHING, Holdout, holdout_of_tokens, sequences_in, split_sequences
+from elastic_train.data.host_cache import hub_answers
 from elastic_train.data.host_cache.arrow_conversion import ensure_prepared
 from elastic_train.data.host_cache.corpus import ensure_corpus
 from elastic_train.data.host_cache.holdout_files import HeldOut
@@ -123,7 +124,7 @@ def _token_list(source: Source) -> list[TokenFile]:
 
 
 def _open_tokens(source: Source, encoder: Encoder, *, seq_len: int, infinite: bool, held_out: bool) -> ShardSamples:
-    files = TokenFiles(_token_list(source), encoder.size, encoder.end_token)
+    files = TokenFiles(_token_list(source), encoder.size, encoder.end_token, encoder.begin_token)
     kept_out, trained = split_sequences(source, files.count, seq_len)
     part = kept_out if held_out else trained
     read, count = partial(token_sample, files, seq_len, wraps=infinite), sequences_in(files.count, seq_len)
@@ -227,6 +228,7 @@ def _open_dataset(source: Source, patient: bool) -> _OpenedDataset:
             )
         case "torchtitan":
             entry = DATASETS[source.name]
+            hub_answers.install()
             data = read_with_retries(source.name, lambda: entry.loader(source.path or entry.path), patient=patient)
             return _OpenedDataset(data, entry.sample_processor, ())
         case "hub":

@@ -41,6 +41,8 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         if self.path.startswith("/api/datasets/"):
+            if self.server.troubles:
+                return self.send_error(self.server.troubles.pop(0))
             return self.send_dataset_info(self.path == "/api/datasets/org/texts")
         trouble = self.server.troubles.pop(0) if "Range" in self.headers and self.server.troubles else None
         if trouble == 0:
@@ -119,6 +121,10 @@ def waits(monkeypatch: pytest.MonkeyPatch) -> Waits:
 def test_a_run_pins_the_current_revision_of_a_hub_dataset(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", hub.url(""))
     assert pin_source(Source(kind="hub", name="org/texts")).key == REVISION
+    hub.troubles += [429, 503]
+    assert pin_source(Source(kind="hub", name="org/texts")).key == REVISION
+    hub.troubles += [501]
+    assert pin_source(Source(kind="hub", name="org/texts")).key == ""
 
     with pytest.raises(EnvironmentProblem, match="neither a path nor a dataset that the hub has for you"):
         pin_source(Source(kind="hub", name="org/none"))

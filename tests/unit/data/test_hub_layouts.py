@@ -2,7 +2,6 @@
 
 import hashlib
 import json
-import os
 import re
 import subprocess
 import sys
@@ -13,22 +12,28 @@ from urllib.parse import unquote, urlparse
 import pytest
 
 from elastic_train.data import hub
+from elastic_train.data.host_cache.preparation import prepare
+from elastic_train.data.run_data import RunData, to_json, with_listings
 from elastic_train.data.selection import EVERYTHING
+from elastic_train.data.sources import Source
 from tests.support.conversations import WITH_TOOLS, assistant, byte_tokenizer, call, user, write_rows
 
 REVISION = "a" * 40
 FILE = "train.jsonl"
+ASKED = []
 DATASETS = {
     "org/calls": [
         {"prompt": [user("Q")], "completion": [answer], "system": "S", "id": 1}
         for answer in (call({"owner": None, "ticket": 7}), assistant("A"), call('{"town":1}'))
     ],
+    "org/texts": [{"text": "one"}, {"text": "two"}],
     "org/pairs": [{"prompt": "Q", "chosen": "A", "rejected": "B"}],
 }
 
 
 class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
+        ASKED.append(self.path)
         asked = self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()
         match = re.match(r"(/api)?/datasets/(org/\w+)(.*)", unquote(urlparse(self.path).path))
         is_api, name, rest = match.groups() if match else ("", "", "")
@@ -59,19 +64,51 @@ class Handler(BaseHTTPRequestHandler):
 
 
 @pytest.fixture
-def dry_run(tmp_path):
-    tokenizer = byte_tokenizer(tmp_path / "tokenizer", WITH_TOOLS)
+def online(monkeypatch):
+    """Let new processes take the server for the hub."""
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
         thread.start()
-        environment = {**os.environ, "HF_HUB_OFFLINE": "0", "HF_ENDPOINT": f"http://127.0.0.1:{server.server_port}"}
-        command = [sys.executable, "-m", "elastic_train", "run", "--dry_run", "--show_samples", "2"]
-        command += ["--model.hf_assets_path", str(tokenizer), "--training.seq_len", "256", "--training.dataset"]
-        yield lambda name: subprocess.run(
-            [*command, name], env=environment, capture_output=True, text=True, check=False
-        )
+        monkeypatch.setenv("HF_HUB_OFFLINE", "0")
+        monkeypatch.setenv("HF_UPDATE_DOWNLOAD_COUNTS", "0")
+        monkeypatch.setenv("HF_HUB_DISABLE_TELEMETRY", "1")
+        monkeypatch.setenv("HF_ENDPOINT", f"http://127.0.0.1:{server.server_port}")
+        yield
         server.shutdown()
         thread.join()
+
+
+@pytest.fixture
+def dry_run(tmp_path, online):
+    tokenizer = byte_tokenizer(tmp_path / "tokenizer", WITH_TOOLS)
+    command = [sys.executable, "-m", "elastic_train", "run", "--dry_run", "--show_samples", "2"]
+    command += ["--model.hf_assets_path", str(tokenizer), "--training.seq_len", "256", "--training.dataset"]
+    return lambda name: subprocess.run([*command, name], capture_output=True, text=True, check=False)
+
+
+READER = f"""
+from elastic_train.data.hub import open_stream
+from elastic_train.data.selection import EVERYTHING
+print(*(row["text"] for row in open_stream("org/texts", EVERYTHING, "{REVISION}")))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+def test_a_host_reads_what_the_controller_has_listed_without_a_request_to_the_api(online, tmp_path, monkeypatch):
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
+    monkeypatch.setenv("ELASTIC_TRAIN_CACHE", str(tmp_path / "controller"))
+    data = RunData(training=(Source(kind="hub", name="org/texts", key=REVISION),))
+    listed = with_listings(data, print)
+    assert (listed.without_files(), to_json(listed)) == (data, to_json(data))
+
+    monkeypatch.setenv("ELASTIC_TRAIN_CACHE", str(tmp_path / "host"))
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "host"))
+    ASKED.clear()
+    prepare(listed, print)
+
+    assert subprocess.check_output([sys.executable, "-c", READER], text=True) == "one two\n"
+    assert [path for path in ASKED if path.startswith("/api/")] == []
 
 
 @pytest.mark.slow
