@@ -52,6 +52,8 @@ class GoBack:
         self._resumed = run.run_attempt.checkpoint
         self._losses: dict[int, float] = {}
         """Of the latest commits, by inner step."""
+        if self._resumed is not None and (info := self._resumed.info).losses:
+            self._losses[info.step] = info.losses[-1]
         self._usual_loss: float | None = None
         """Before the last spike; None once that is over."""
         self._high_until = 0
@@ -150,10 +152,12 @@ class GoBack:
 
     def _candidates(self) -> Iterator[Location]:
         """Return the checkpoints from before the bad stretch, the best first. The iterator reads the storage."""
-        limit = math.inf if self._usual_loss is None else _USUAL * self._usual_loss
-        usual = (step for step, loss in self._losses.items() if loss <= limit)
         resumed = [] if self._resumed is None else [StepFolder(self._resumed.info.step, self._resumed.path)]
-        last_usual = max([self._proven_step, *usual, *(step for step, _ in resumed)])
+        if self._usual_loss is None:
+            usual = [*self._losses, *(step for step, _ in resumed)]
+        else:
+            usual = [step for step, loss in self._losses.items() if loss <= _USUAL * self._usual_loss]
+        last_usual = max([self._proven_step, *usual])
         # Damage at the end of an interval hardly shows in its mean loss. So only the state at its start is proven.
         proven, folder = max(self._proven_step, last_usual - self._interval), self._folder
 

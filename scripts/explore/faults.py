@@ -42,6 +42,8 @@ class Target(Protocol):
 
     def on_fault(self, fault: Fault) -> None: ...
 
+    def give_second_command(self, host: str) -> None: ...
+
 
 class FaultInjector:
     def __init__(self, faults: Sequence[Fault], target: Target) -> None:
@@ -132,6 +134,8 @@ class FaultInjector:
                 run.request("checkpoint")
             case Kind.SET_INTERVAL | Kind.SET_STEPS | Kind.SET_GRACE | Kind.SET_CHECKPOINTS:
                 run.request("set", values=_flags_of(fault), weights={})
+            case Kind.SECOND_COMMAND:
+                self._target.give_second_command("login" if fault.value else run.controller.host)
             case Kind.INTERRUPT:
                 run.interrupt()
             case Kind.KILL_CONTROLLER:

@@ -171,6 +171,21 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
     "orphans_are_not_spared": (
         Change("orchestrator.slot.ReplicaSlot._spare_orphans", "if lost.end is None or", "if True or"),
     ),
+    # The same command again.
+    "a_living_controller_loses_its_lock": (
+        Change("orchestrator.job_lock._require_gone", "if is_alive(ProcessId(holder.pid, holder.created))", "if False"),
+    ),
+    "a_replaced_controller_trains_on": (Change("orchestrator.job_lock._renew", "on_lost()", "pass"),),
+    "auto_resume_ignores_orphans": (
+        Change("orchestrator.auto_resume.take_job", "job_run.previous or job_run.resume", "None"),
+    ),
+    "a_finished_run_goes_on": (Change("orchestrator.auto_resume.plan_job_run", "in job_run.earlier", "in ()"),),
+    # Going back.
+    "going_back_takes_the_newest": (Change("orchestrator.go_back.GoBack._candidates", "step <= proven)", "True)"),),
+    "abandoned_checkpoints_stay": (Change("orchestrator.go_back._choose", "remove_folder(path)", "pass"),),
+    "a_joiner_forgets_the_skips": (
+        Change("data.loader._without_skipped", "samples=start.samples + skipped", "samples=start.samples"),
+    ),
     "orphans_do_not_write": (Change("replica.orphan.OrphanGuard._guard", "self._keep_last_commit()", "pass"),),
 }
 

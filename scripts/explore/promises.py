@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 import numpy as np
 
+from elastic_train.data.skips import DataSkip
 from elastic_train.diloco.engine import Sync, SyncKind
 from elastic_train.diloco.revision import LiveConfig, Revision
 from scripts.explore.kernel import KERNEL
@@ -45,12 +46,25 @@ class State:
     outer_step: int
     counted: tuple[int, ...]
     """The samples that the positions count, by shard."""
+    skips: tuple[DataSkip, ...]
     rows: np.ndarray
     parent: State | None
     averaged: Mapping[Sample, _Averaged]
 
     def __str__(self) -> str:
         return f"outer step {self.outer_step} (model {self.number})"
+
+    def samples(self, since: Sequence[int] = ()) -> list[Sample]:
+        """Return those that the positions count, after the first ``since`` of each shard."""
+        samples = []
+        for shard, count in enumerate(self.counted):
+            numbers = list(range(count))
+            for skip in self.skips:
+                numbers[skip.at[shard] :] = [
+                    number + math.ceil(skip.samples[0] / len(self.counted)) for number in numbers[skip.at[shard] :]
+                ]
+            samples += [Sample(shard, number) for number in numbers[since[shard] if since else 0 :]]
+        return samples
 
     def descends_from(self, other: State) -> bool:
         state: State | None = self
@@ -210,7 +224,9 @@ class Promises:
         key = (shard, engine.successor.outer_step, counted, rows[:, FIRST_WEIGHT:].tobytes())
         is_new = key not in self._states
         if is_new:
-            self._states[key] = self._new_state(shard, key[1], counted, rows, before if is_commit else None)
+            self._states[key] = self._new_state(
+                shard, key[1], counted, rank.incarnation.skips, rows, before if is_commit else None
+            )
         if not replica.states and replica.caught_up_at is None:
             replica.caught_up_at = self._caught_up_with(self._states[key])
         state = replica.states[rank.number] = self._states[key]
@@ -340,30 +356,38 @@ class Promises:
         )
 
     def _new_state(
-        self, shard: int, outer_step: int, counted: tuple[int, ...], rows: np.ndarray, parent: State | None
+        self,
+        shard: int,
+        outer_step: int,
+        counted: tuple[int, ...],
+        skips: tuple[DataSkip, ...],
+        rows: np.ndarray,
+        parent: State | None,
     ) -> State:
         # A joiner that follows averaged gradients may complete a step before any participant does.
-        parent = parent or next(self._possible_parents(shard, outer_step, counted), None)
-        averaged = {} if parent is None else dict(parent.averaged)
-        if parent is not None and self._settings.averages_gradients(outer_step):
-            batch = [
-                Sample(shard, number)
-                for shard, (start, stop) in enumerate(zip(parent.counted, counted, strict=True))
-                for number in range(start, stop)
-            ]
-            averaged |= dict.fromkeys(batch, _Averaged(outer_step, len(batch)))
-        return State(
+        parent = parent or next(self._possible_parents(shard, outer_step, counted, skips), None)
+        state = State(
             number=len(self._states),
             shard=shard,
             outer_step=outer_step,
             counted=counted,
+            skips=skips,
             rows=rows,
             parent=parent,
-            averaged=averaged,
+            averaged={} if parent is None else parent.averaged,
         )
+        if parent is not None and self._settings.averages_gradients(outer_step):
+            batch = state.samples(since=parent.counted)
+            state.averaged = {**parent.averaged, **dict.fromkeys(batch, _Averaged(outer_step, len(batch)))}
+        return state
 
-    def _possible_parents(self, shard: int, outer_step: int, counted: tuple[int, ...]) -> Iterator[State]:
+    def _possible_parents(
+        self, shard: int, outer_step: int, counted: tuple[int, ...], skips: tuple[DataSkip, ...]
+    ) -> Iterator[State]:
         for state in reversed(self._states.values()):
+            if state.skips != skips and state.samples() != replace(state, skips=skips).samples():
+                # It is of a branch that the run has abandoned.
+                continue
             if (state.shard, state.outer_step) == (shard, outer_step - 1) and all(
                 map(int.__le__, state.counted, counted)
             ):
@@ -389,7 +413,7 @@ class Promises:
 
     def _check_samples(self, state: State, *, is_last: bool) -> None:
         """Check that the model has each sample that its positions count, once, and no other."""
-        counted = {Sample(shard, number) for shard, count in enumerate(state.counted) for number in range(count)}
+        counted = set(state.samples())
         by_row = [Counter([*state.averaged, *self._batches.trained_in(row)]) for row in state.rows]
         for learned in by_row:
             if twice := [sample for sample, times in learned.items() if times > 1]:

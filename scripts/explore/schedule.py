@@ -32,6 +32,7 @@ SHORT_TIMEOUTS = {
     "recovery.stop_timeout_s": "1",
 }
 """Most schedules have these, as a second of waiting costs about as much to simulate as a second of training."""
+_POISONED_SYNCS = 18
 _STEPS_OF_A_MOVE = 14
 """That a run needs for a successor to start, to follow averaged gradients, and to train."""
 
@@ -77,6 +78,8 @@ class Kind(StrEnum):
     """To ``value`` tenths of a second; 0: off."""
     SET_CHECKPOINTS = "set_checkpoints"
     CHECKPOINT = "checkpoint"
+    SECOND_COMMAND = "second_command"
+    """With ``auto_resume``: it is given again while the run lives; with a ``value``, on another machine."""
 
     def __repr__(self) -> str:
         return f"Kind.{self.name}"
@@ -89,6 +92,7 @@ ON_LINKS = (Kind.CUT, Kind.MUTE, Kind.DEAFEN, Kind.LOSE_ANSWERS)
 ON_HOSTS = (*ON_LINKS, Kind.PAUSE_HOST, Kind.LOSE_HOST)
 BAD_UPDATES = (Kind.NAN, Kind.GARBAGE, Kind.BITFLIP)
 REQUESTS = (Kind.SCALE, Kind.SET_INTERVAL, Kind.SET_STEPS, Kind.SET_GRACE, Kind.SET_CHECKPOINTS, Kind.CHECKPOINT)
+BY_THE_USER = (*REQUESTS, Kind.SECOND_COMMAND)
 _LASTING = (
     *ON_LINKS, Kind.PAUSE, Kind.SLOW, Kind.PAUSE_HOST, Kind.PAUSE_LIGHTHOUSE, Kind.PAUSE_CONTROLLER, Kind.STALL_DISK,
     Kind.FILL_DISK,
@@ -155,6 +159,10 @@ class Settings:
     prepare_groups: bool = False
     standby: bool = False
     has_frozen: bool = False
+    auto_resume: bool = False
+    """Whether the user repeats ``run --auto_resume``, which may be killed while it starts."""
+    poison: range = range(0)
+    """The samples of each shard that spoil a model for good. The run is then told to go back."""
     has_default_timeouts: bool = False
     step_s: float = 0.05
     build_s: float = 0.05
@@ -212,6 +220,7 @@ class Settings:
                 restarts_in_place=self.restarts,
                 reallocations=2 if self.restarts else 1,
                 standby=self.standby,
+                on_spike="go_back" if self.poison else "report",
             ),
             peer_ckpt=replace(config.peer_ckpt, **self._named("snapshots shared_memory")),
         )
@@ -268,7 +277,42 @@ def draw(seed: int) -> Schedule:
         faults = [*drawer.draw_move()] if moves else [*earlier, *drawer.draw_requests()]
     if settings.hosts and seed // 6 % 2:
         faults = [replace(fault, names_host=fault.kind is Kind.DRAIN) for fault in faults]
+    if seed % 40 == 7:
+        return _with_poison(seed, settings, chance)
+    if seed % 20 in (3, 14):
+        settings, faults = (
+            replace(settings, auto_resume=True),
+            [*faults, *_FaultDrawer(chance, settings).draw_commands()],
+        )
     return Schedule(seed, settings, tuple(faults))
+
+
+def _with_poison(seed: int, settings: Settings, chance: random.Random) -> Schedule:
+    """Return a run that is long enough for a usual loss, a spike that lasts, and the way back."""
+    interval, gradients = settings.fragments * (1 + settings.overlap_steps), settings.gradient_steps > 0
+    # A reader has two shards, and takes a sample of each in turn.
+    first = interval * chance.choice((3, 4))
+    settings = replace(
+        settings,
+        replicas=min(settings.replicas, 3),
+        room=0,
+        steps=_POISONED_SYNCS * interval,
+        sync_every=interval,
+        interval="steps",
+        # Long enough for a checkpoint to be written, and for the controller to act before the end.
+        step_s=0.35,
+        gradient_steps=_POISONED_SYNCS * interval * gradients,
+        checkpoint_interval=interval * chance.choice((1, 2, 3)),
+        poison=range(first, first + interval * chance.choice((1, 1, 4))),
+    )
+    faults = [] if chance.random() < 0.2 else _FaultDrawer(chance, settings).draw()
+    # Around the time at which the run goes back.
+    late = [fault.outer_step is not None and chance.random() < 0.7 for fault in faults]
+    steps = [settings.fragments * chance.randint(8, 12) for _ in faults]
+    faults = [
+        replace(fault, outer_step=at) if moves else fault for fault, moves, at in zip(faults, late, steps, strict=True)
+    ]
+    return Schedule(seed, settings, tuple(fault for fault in faults if fault.kind not in BAD_UPDATES))
 
 
 def _draw_settings(chance: random.Random) -> Settings:
@@ -320,7 +364,7 @@ class _FaultDrawer:
         self._chance = chance
         self._settings = settings
         self._slots = range(settings.replicas)
-        kinds = [kind for kind in Kind if kind not in REQUESTS and (settings.hosts or kind not in ON_HOSTS)]
+        kinds = [kind for kind in Kind if kind not in BY_THE_USER and (settings.hosts or kind not in ON_HOSTS)]
         # With few kinds at a time, one is not always cut short by another.
         self._kinds = [Kind.KILL, *chance.sample(kinds, chance.randint(1, 4))]
         self._scale = 2.0 if settings.has_default_timeouts else 1.0
@@ -379,6 +423,20 @@ class _FaultDrawer:
                 slot = watched if chance.random() < 0.5 else chance.choice(replicas)
                 more = chance.choice((*kinds, Kind.SLOW, Kind.KILL_LIGHTHOUSE))
                 yield self._fault(more, slot, point=point, watched=watched if point else 0)
+
+    def draw_commands(self) -> Iterator[Fault]:
+        """Draw kills of the controller, and second commands, also while the first controller cannot renew its lock."""
+        chance = self._chance
+        for _ in range(chance.choice((1, 2, 3))):
+            at, delay_s = chance.randint(0, self._settings.outer_steps), round(chance.random() * 0.2, 3)
+            second = Fault(kind=Kind.SECOND_COMMAND, value=chance.randrange(2))
+            match chance.randrange(8):
+                case 0:
+                    yield from (Fault(kind=Kind.PAUSE_CONTROLLER, seconds=25.0, outer_step=at), second)
+                case 1 | 2 | 3:
+                    yield replace(second, outer_step=at, delay_s=delay_s)
+                case _:
+                    yield Fault(kind=Kind.KILL_CONTROLLER, outer_step=at, delay_s=delay_s)
 
     def draw_move(self) -> Iterator[Fault]:
         """Draw a drain, and faults while its successor is a guest or takes over. Another drain may be among them."""

@@ -132,7 +132,9 @@ EVERYWHERE: dict[str, object] = {
     "orchestrator.slot_hosts.visible_devices": SimpleNamespace(find=lambda environ: _NO_ACCELERATORS),
     "machine_limits.usable_cores": lambda: 2,
     "machine_limits.usable_memory": lambda: SimpleNamespace(available=1 << 30),
+    "orchestrator.job_lock.this_machine": lambda: KERNEL.process.host,
     # The disk.
+    "orchestrator.go_back.samples_by_shard": model.samples_by_shard,
     "data.shards.opening.open_source": model.open_source,
     # They would ask the real folder for its room.
     "replica.checkpoint.disk_space.lack_of_room": _nothing,
@@ -178,7 +180,12 @@ def _import_product() -> None:
     """Import all that a simulated run uses. A module that came later would keep the real parts."""
     for module in pkgutil.walk_packages(elastic_train.diloco.__path__, "elastic_train.diloco."):
         importlib.import_module(module.name)
-    for name in ("orchestrator.manager", "replica.orphan", "replica.engines.elastic.builder"):
+    for name in (
+        "orchestrator.manager",
+        "orchestrator.auto_resume",
+        "replica.orphan",
+        "replica.engines.elastic.builder",
+    ):
         importlib.import_module(f"elastic_train.{name}")
 
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
@@ -34,24 +35,27 @@ from elastic_train.orchestrator.run_folder import RunFolder
 from elastic_train.orchestrator.scheduler.local import LocalScheduler
 from elastic_train.orchestrator.slot import ReplicaSlot
 from elastic_train.replica.checkpoint.manifest_file import CorruptCheckpoint, read_manifest
-from elastic_train.replica.checkpoint.storage import Checkpoint, step_folders
+from elastic_train.replica.checkpoint.storage import Checkpoint, checkpoints_in, step_folders
 from elastic_train.storage.line_file import encode_line
+from scripts.explore.commands import Commands, Start
 from scripts.explore.faults import FaultInjector
 from scripts.explore.kernel import DEFECTS, KERNEL, Process
 from scripts.explore.promises import Broken, Promises, Replica
 from scripts.explore.ranks import Rank
 from scripts.explore.schedule import (
     BAD_UPDATES,
+    BY_THE_USER,
     CONTROLLER,
     CONTROLLER_HOST,
+    ON_HOSTS,
     ON_LINKS,
-    REQUESTS,
     Fault,
     Kind,
     Schedule,
     Settings,
 )
 from scripts.explore.seams import stand_ins
+from scripts.explore.stand_ins import disk
 from scripts.explore.stand_ins.actors import ActorProcess
 from scripts.explore.stand_ins.disk import DISK, DiskPath
 from scripts.explore.stand_ins.hosts import RemoteScheduler
@@ -113,12 +117,19 @@ def _describe(event: Record) -> str:
 class Run:
     """One ``elastic-train run``."""
 
-    def __init__(self, settings: Settings, config: RunConfig, folder: DiskPath, checkpoint: Checkpoint | None) -> None:
+    def __init__(
+        self,
+        settings: Settings,
+        config: RunConfig,
+        folder: DiskPath,
+        checkpoint: Checkpoint | None,
+        controller: ActorProcess,
+    ) -> None:
         self.config, self._history = config, ConfigHistory()
         if checkpoint is not None:
             self.config, self._history, _ = inherit(config, checkpoint.info, ())
         self.folder = RunFolder(folder)
-        self.controller = ActorProcess("controller", CONTROLLER_HOST)
+        self.controller = controller
         self.events: list[Record] = []
         self._written = 0
         """How many of the events the disk has taken."""
@@ -201,15 +212,18 @@ class World(logging.Handler):
         self._config = schedule.settings.config()
         self._folder = folder
         self._stops = stops
-        self.batches = Batches()
+        self.batches = Batches(schedule.settings.poison)
         unnoticed_s = self._config.recovery.host_timeout_s + 1.0
         self.promises = Promises(schedule.settings, self.batches, lambda: self._stored().outer_step, unnoticed_s)
         self._injector = FaultInjector(schedule.faults, self)
         self._runs: list[Run] = []
+        self._commands = Commands(self._config, DiskPath(folder / "run"), self.log, self._violate)
         self._trace: list[tuple[float, str | Record]] = []
         self._violations: list[Violation] = []
         self._progress_at = 0.0
         self._newest_step = 0
+        self._abandoned: set[tuple[object, int]] = set()
+        """The run attempts from which a run has gone back."""
         self._unsent_votes: set[Rank] = set()
         self._read_until = -1
         self._unreported: dict[int | None, int] = {}
@@ -255,25 +269,51 @@ class World(logging.Handler):
     def run(self) -> Run:
         return self._runs[-1]
 
-    def _run_to_the_end(self) -> None:
+    def give_second_command(self, host: str) -> None:
+        kinds = (Kind.PAUSE_CONTROLLER, Kind.FILL_DISK)
+        self._commands.give_second(host, lambda: sum(f.seconds for f in self._injector.struck if f.kind in kinds))
+
+    def _next_by_hand(self) -> Start | None:
+        """Return how a user goes on with ``--resume``; None if the last step is stored."""
         checkpoint = None
-        while True:
-            folder, faults_before = self._folder / f"run_{len(self._runs)}", len(self._injector.struck)
-            is_calm = KERNEL.now > self._injector.over_at
+        if self._runs:
+            await_orphans(self._config, self.run.folder.path, self.log, SystemClock(), sleep)
+            if (stored := self._stored()).step == stored.last_step:
+                return None
+            checkpoint = self.run.checkpoint
+            with suppress(EnvironmentProblem):
+                paths = step_folders(self.run.folder.path / self._config.checkpoint.folder)
+                config = with_settings(self._config, {STEPS: stored.last_step})
+                checkpoint = newest_checkpoint(config, self.run.folder.path, paths).checkpoint
+        (folder := self._folder / f"run_{len(self._runs)}").mkdir()
+        return Start(DiskPath(folder), checkpoint, ActorProcess("controller", CONTROLLER_HOST))
+
+    def _next_by_command(self) -> Start | None:
+        """Return what ``run --auto_resume`` starts; None if it finds the run finished."""
+        start = self._commands.repeat(lambda: self.run.interrupt(), partial(setattr, self, "_progress_at"))  # noqa: PLW0108
+        if start is not None and self._runs and self.run.result is not None and self.run.result.status == "succeeded":
+            self._violate("auto_resume", "a run that has succeeded is trained again")
+        return start
+
+    def _run_to_the_end(self) -> None:
+        find_next = self._next_by_command if self._settings.auto_resume else self._next_by_hand
+        while (start := find_next()) is not None:
+            faults_before, is_calm = len(self._injector.struck), KERNEL.now > self._injector.over_at
             for replica in self.promises.replicas.values():
                 replica.is_written_off = True
-            folder.mkdir()
-            self._runs.append(run := Run(self._settings, self._config, DiskPath(folder), checkpoint))
+            self._runs.append(run := Run(self._settings, self._config, *start))
             self._progress_at, self._read_until, self._unreported = KERNEL.now, -1, {}
             run.start(self._on_event)
             run.ended.wait()
             self.log(f"the run has ended: {run.result}")
             self._check_requests(run)
             if run.result is not None and run.result.status == "succeeded":
-                break
-            if self._has_stored_damage(run):
+                self._check_poison(run)
+                if not self._settings.auto_resume:
+                    break
+            elif self._has_stored_damage(run):
                 KERNEL.is_over = True
-            elif is_calm and len(self._injector.struck) == faults_before:
+            elif is_calm and len(self._injector.struck) == faults_before and not self._commands.was_taken_over:
                 self._violate("progress", f"a run without faults has ended: {run.result}")
             elif self._has_only_partitions():
                 self._violate("progress", f"a partition between replicas has ended the run: {run.result}")
@@ -281,21 +321,50 @@ class World(logging.Handler):
                 self._check_failed_run(run)
             run.write_log()
             sleep(_COMMAND_S)
-            await_orphans(self._config, run.folder.path, self.log, SystemClock(), sleep)
-            if (stored := self._stored()).step == stored.last_step:
-                break
-            with suppress(EnvironmentProblem):
-                paths = step_folders(run.folder.path / self._config.checkpoint.folder)
-                checkpoint = newest_checkpoint(
-                    with_settings(self._config, {STEPS: stored.last_step}), run.folder.path, paths
-                ).checkpoint
-        self._check_last_checkpoint(run)
+        self._check_last_checkpoint(self.run)
         # The orphans of an earlier run must end too.
         while any(
             rank.process.is_alive for replica in self.promises.replicas.values() for rank in replica.ranks.values()
         ):
             sleep(_COMMAND_S)
+        if self._settings.auto_resume:
+            self._check_resumes()
         KERNEL.is_over = True
+
+    def _check_resumes(self) -> None:
+        """Check that each run has begun from the newest state, also from one that orphans were still writing."""
+        # The limits of the promises: replicas that are held up or cut off may begin their write too late.
+        may_be_late = (*ON_HOSTS, Kind.PAUSE, Kind.SLOW, Kind.PAUSE_CONTROLLER, Kind.STALL_DISK, Kind.FILL_DISK)
+        if any(fault.kind in may_be_late for fault in self._injector.struck):
+            return
+        for earlier, run in pairwise(self._runs):
+            began, stored = 0 if run.checkpoint is None else run.checkpoint.info.step, self._stored(earlier).step
+            if began < stored:
+                self._violate(
+                    "auto_resume", f"a run has begun at step {began}, and the one before it has step {stored}"
+                )
+
+    def _check_poison(self, run: Run) -> None:
+        """Check that a run which nothing else has disturbed ends with a model that has no poison."""
+        if self._settings.poison and len(self._runs) == 1 and self._is_harmless():
+            last = step_folders(Path(run.folder.path) / self._config.checkpoint.folder)[0]
+            if any(map(self.batches.is_poisoned, disk.load(last, 0)["rows"])):
+                self._violate("goes_back", "the run has ended with poison in its model")
+
+    def _on_went_back(self, event: Record) -> None:
+        if any(map(self.batches.is_poisoned, disk.load(Path(event["path"]), 0)["rows"])):
+            self._violate("goes_back", f"the run goes back to step {event['inner_step']}, which has poison")
+        self._abandoned.add((self.run.folder.path, self.run.context.run_attempt.number))
+        later = checkpoints_in(Path(self.run.folder.path) / self._config.checkpoint.folder)
+        if any(step > event["inner_step"] for step, _ in later):
+            self._violate("goes_back", "a checkpoint of the abandoned steps is left, and a resume would take it")
+        for rank in self._ranks_of_run():
+            self.promises.replica_of(rank).is_written_off = True
+
+    def _has_gone_back(self) -> bool:
+        """Return whether the last restore was one on purpose."""
+        names = [event["event"] for event in self.run.events if event["event"] in ("run_went_back", "run_restored")]
+        return names[-2:] == ["run_went_back", "run_restored"]
 
     def _check_requests(self, run: Run) -> None:
         """Check that a controller that was not killed has ended each request once, and has said the truth."""
@@ -382,10 +451,11 @@ class World(logging.Handler):
         if (step, outer_step) < (last_step, self.promises.last_outer_steps[last_step] - missed_syncs):
             self._violate("no_commit_is_lost", "the run has ended, and its last state is in no checkpoint")
 
-    def _stored(self) -> _Steps:
-        """Return the steps of the newest checkpoint that a resume of the present run would find."""
-        infos = [self.run.checkpoint.info] if self.run.checkpoint else []
-        for path in step_folders(Path(self.run.folder.path) / self._config.checkpoint.folder):
+    def _stored(self, run: Run | None = None) -> _Steps:
+        """Return the steps of the newest checkpoint that a resume of a run would find, by default of the present."""
+        run = run or self.run
+        infos = [run.checkpoint.info] if run.checkpoint else []
+        for path in step_folders(Path(run.folder.path) / self._config.checkpoint.folder):
             with suppress(CorruptCheckpoint):
                 infos.append(read_manifest(path).info)
         steps = self._settings.steps
@@ -452,6 +522,12 @@ class World(logging.Handler):
         if is_paused and (replica.is_given_up or not replica.is_in_the_run):
             # It could not write, and had to be dead before its peers went on.
             replica.strike()
+        run_attempt = self.run.context.run_attempt if is_of_this_run else None
+        if run_attempt and run_attempt.is_abandoned:
+            self._abandoned.add((self.run.folder.path, run_attempt.number))
+        if replica.run_attempt in self._abandoned:
+            # Its commits are given up on purpose.
+            replica.strike()
         if is_whole and is_of_this_run and not KERNEL.is_over:
             with self._checking():
                 self.promises.on_state_lost(replica, min(states.values(), key=lambda state: state.outer_step), how)
@@ -480,6 +556,10 @@ class World(logging.Handler):
                 self._violate("progress", f"replica {event['replica']} has failed for one death: {event['error']}")
             case "failure_detected" if self._has_one_cut():
                 self._violate("progress", f"replica {event['replica']} has failed for a broken link: {event['error']}")
+            case "run_went_back":
+                self._on_went_back(event)
+            case "run_restored" if self._has_gone_back():
+                pass
             case "run_restored" if self._has_only_partitions():
                 self._violate("progress", "a partition between replicas has taken the run back to a checkpoint")
             case "run_restored":
@@ -574,7 +654,7 @@ class World(logging.Handler):
         """Return whether the faults so far, but for so many kills, were only waits, shorter than any timeout."""
         faults, config = self._injector.struck, self._config
         limit_s = min(config.diloco.timeout_s, config.recovery.silence_timeout_s) - 1.0
-        waits = (Kind.PAUSE, Kind.SLOW, Kind.STALL_DISK, Kind.FILL_DISK, *REQUESTS)
+        waits = (Kind.PAUSE, Kind.SLOW, Kind.STALL_DISK, Kind.FILL_DISK, *BY_THE_USER)
         others = [fault.kind for fault in faults if fault.kind not in waits]
         return others == [Kind.KILL] * kills and sum(fault.seconds for fault in faults) < limit_s
 

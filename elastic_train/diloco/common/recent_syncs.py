@@ -10,7 +10,7 @@ import math
 import statistics
 from collections.abc import Sequence
 from dataclasses import astuple, dataclass
-from itertools import pairwise
+from itertools import dropwhile, pairwise
 from typing import Any, Self
 
 from elastic_train.diloco.common.reports import (
@@ -30,7 +30,7 @@ _ABOVE_PEERS = 2.0
 """An update is recorded as at most this many times its peers'. Else one that grows would raise its own limit."""
 _FEWEST_LOSSES = 4
 _SPIKE_SHARE = 0.2
-"""A spike lifts the loss by this share of the usual one, and by twice its largest recent rise on top."""
+"""A spike lifts the loss by this share of the usual one, and by twice its largest earlier rise on top."""
 
 
 @dataclass(frozen=True)
@@ -132,7 +132,9 @@ class RecentSyncs:
         if len(losses) < _FEWEST_LOSSES:
             return None
         usual = statistics.median(losses.values())
-        noise = max(0.0, *(after - before for before, after in pairwise(losses.values())))
+        rises = [after - before for before, after in pairwise(losses.values())]
+        # Bad data may reach one replica first. The rise that is under way is part of the spike, and no noise.
+        noise = max([0.0, *dropwhile(lambda rise: rise > 0, reversed(rises))])
         lowest = min(report.loss for report in participants if report.labels and math.isfinite(report.loss))
         if lowest <= usual * (1 + _SPIKE_SHARE) + 2 * noise:
             return None

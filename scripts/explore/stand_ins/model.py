@@ -6,6 +6,8 @@ SGD with momentum: there the replicas average gradients. In the second half it i
 trained. So a weight there is not 0 if and only if that training has entered the model, whatever DiLoCo's outer step,
 overlap and compression make of its size.
 
+The loss is constant, but for good after a poisoned sample.
+
 A model may also have frozen weights, which an incarnation finds intact or not, by chance.
 """
 
@@ -50,6 +52,7 @@ FIRST_WEIGHT = 1
 MOMENTUM = 0.5
 FROZEN = np.arange(1.0, 9.0, dtype=np.float32)
 """The frozen weights that a run begins with."""
+_HIGH_LOSS = 10.0
 _LABEL = torch.zeros(1, dtype=torch.int64)
 
 
@@ -66,7 +69,8 @@ class Sample(NamedTuple):
 class Batches:
     """Which samples each weight stands for, in all replicas of a schedule."""
 
-    def __init__(self) -> None:
+    def __init__(self, poison: range = range(0)) -> None:
+        self.poison = poison
         self.samples_of: dict[int, tuple[Sample, ...]] = {}
         self.gradient_weights: dict[Sample, int] = {}
         self._trainings = 0
@@ -85,6 +89,11 @@ class Batches:
     def trained_in(self, row: np.ndarray) -> list[Sample]:
         """Return the samples of all trainings that have entered a row."""
         return [sample for weight in row[HALF:].nonzero()[0] for sample in self.samples_of[HALF + weight]]
+
+    def is_poisoned(self, row: np.ndarray) -> bool:
+        """Return whether a row has learned a poisoned sample."""
+        averaged = (sample for sample, weight in self.gradient_weights.items() if row[weight])
+        return any(sample.number in self.poison for sample in (*self.trained_in(row), *averaged))
 
 
 def open_source(source: Any, tokenizer: object, **_: object) -> ShardSamples:
@@ -231,7 +240,14 @@ class Trainer:
     def run_step(self, engine: OuterSync) -> StepResult:
         before = self.state.counters.ntokens_seen
         engine.run_step(self._train_step)
-        return StepResult((self.state.counters.ntokens_seen - before) * self.context.replica_group.ranks, None, None)
+        tokens = (self.state.counters.ntokens_seen - before) * self.context.replica_group.ranks
+        return StepResult(tokens, self._loss(), None)
+
+    def _loss(self) -> torch.Tensor | None:
+        if not self._weights.poison:
+            return None
+        rows = (parameter.data.numpy() for parameter in self._parameters)
+        return torch.tensor(_HIGH_LOSS if any(map(self._weights.is_poisoned, rows)) else 1.0)
 
     def on_first_step(self) -> None:
         """Do nothing: no step compiles."""
@@ -256,7 +272,7 @@ class Trainer:
     def read(self, batches: Iterable[Batch]) -> list[list[Batch]]:
         return [list(islice(batches, 1))]
 
-    def run_pass(self, batches: Sequence[Batch], divisor: torch.Tensor) -> None:
+    def run_pass(self, batches: Sequence[Batch], divisor: torch.Tensor) -> torch.Tensor | None:
         weights = [self._weights.weight_of_gradient(sample) for sample in self._compute(batches[0])]
         for parameter in self._parameters:
             if parameter.grad is None:
@@ -264,6 +280,7 @@ class Trainer:
             parameter.grad.numpy()[weights] -= 1 / int(divisor)
             # A weight that is not finite spoils the gradient.
             parameter.grad.numpy()[0] += 0 * parameter.data.numpy()[0]
+        return None if (loss := self._loss()) is None else loss / divisor
 
     def log(self, *_: object) -> None:
         """Do nothing: it has no metrics."""
@@ -312,6 +329,10 @@ def load_checkpoint(
     momentum = {name: torch.from_numpy(array) for name, array in stored["outer_momentum"].items()}
     recent = RecentSyncs.resumed(diloco.fragments, info.outer_step, info.losses)
     return OuterContent(momentum=momentum, anchor={}, recent=recent)
+
+
+def samples_by_shard(checkpoint: Any) -> list[int]:
+    return [row[3] for row in disk.load(checkpoint, 0)["counters"]["positions"]]
 
 
 def fill_fragments(fragments: Sequence[FlatFragment], model_parts: object, outer: OuterContent) -> None:

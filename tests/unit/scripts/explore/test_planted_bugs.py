@@ -58,6 +58,13 @@ CAUGHT_BY = {
     "interrupt_does_not_write": ("no_commit_is_lost", 49),
     "orphans_are_not_spared": ("no_commit_is_lost", 9),
     "orphans_do_not_write": ("no_commit_is_lost", 9),
+    "a_living_controller_loses_its_lock": ("one_controller", 23),
+    "a_replaced_controller_trains_on": ("one_controller", 23),
+    "auto_resume_ignores_orphans": ("auto_resume", 1303),
+    "a_finished_run_goes_on": ("auto_resume", 3),
+    "going_back_takes_the_newest": ("goes_back", 7),
+    "abandoned_checkpoints_stay": ("goes_back", 7),
+    "a_joiner_forgets_the_skips": ("each_sample_once", 167),
 }
 """The promise that each bug breaks, and a seed that shows it. The seed only saves time: the others follow it."""
 
