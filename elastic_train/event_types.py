@@ -68,6 +68,7 @@ _RUN = {
             "version": "of elastic_train, with its commit",
             "name": "",
             "run_dir": "",
+            "goes_back": 'true with `recovery.on_spike = "go_back"`',
             "model": "its name for people",
             "parameters": "",
             "data": "",

@@ -207,12 +207,13 @@ def read_run(run_dir: Path) -> SampledRun:
         )
     events = read_all(run_dir / "events.jsonl")
     restored = next((Path(event["path"]) for event in reversed(events) if event["event"] == "run_restored"), None)
+    given_up = _lives_given_up(events)
     return SampledRun(
         seq_len=config.training.seq_len,
         outer_step=checkpoint.info.outer_step,
         first=samples_in(restored, shards) if restored else [0] * shards,
         committed=samples_in(checkpoint.path, shards),
-        draws=[draw for file in files for draw in read_draws(file, shards)],
+        draws=[draw for file in files for draw in read_draws(file, shards) if _life_of(draw) not in given_up],
         events=events,
     )
 
@@ -246,6 +247,12 @@ def samples_in(checkpoint: Path, shards: int) -> list[int]:
             f"the checkpoint {checkpoint} has no positions of {shards} virtual shards: put back what the run began with"
         )
     return samples + [0] * (shards - len(samples))
+
+
+def _lives_given_up(events: Sequence[Record]) -> set[Life]:
+    """Return the lives from before the run last skipped data. Their numbers of samples stand for other samples."""
+    last = max((index for index, event in enumerate(events) if event["event"] == "run_went_back"), default=0)
+    return {_life_of(event) for event in events[:last] if event["event"] == "procs_started"}
 
 
 def _total_of(commits: Iterable[Record], began: int, last: int) -> int | None:

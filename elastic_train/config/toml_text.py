@@ -241,6 +241,6 @@ def _cause(line: str, column: int, complaint: str) -> str:
         return f'TOML has no {word}: leave the key out, or write "{word}" in quotes if it is a string'
     if re.match(r"\.\d", word):
         return f"a number begins with a digit: write 0{word}"
-    # What follows may be the secret value of a variable.
-    word = re.sub(r"=.+", "=...", word)
+    # What follows may be the secret value of a variable, or the URL of a webhook.
+    word = re.sub(r"(=|https?://).+", r"\1...", word)
     return f'a string needs quotes: write "{word}"' if re.match(r"[\w./~$]", word) else ""

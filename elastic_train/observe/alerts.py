@@ -94,10 +94,11 @@ class Alerts:
                 self._standstills += 1
                 self._send(self._alert("no_progress", self._standstill_text(idle_s)))
 
-    def on_lost_controller(self, run: str) -> None:
+    def on_lost_controller(self, run_dir: str) -> None:
         """Tell of an earlier run of the job, which could not do so itself."""
         with self._lock:
-            self._send(self._alert("controller_lost", f"the controller of {run} has died, and another takes over"))
+            text = f"the controller of {run_dir} has died, and another takes over"
+            self._send(self._alert("controller_lost", text) | {"run_dir": run_dir})
 
     def on_end(self, status: str, reason: str | None) -> None:
         """Send what was held back, and then the run's end."""

@@ -172,6 +172,7 @@ def last_commit_is_kept(events: Sequence[Record]) -> Iterator[str]:
     """No restore goes on from below the last commit, unless all its holders were killed before it was written.
 
     The same holds for `--resume`, if `events` has the logs of a run and of those that resumed it, one after the other.
+    Commits that the run has given up by `recovery.on_spike` do not count.
     """
     holders = _Holders()
     for event in events:
@@ -218,7 +219,7 @@ class _Holders:
 
     def apply(self, event: Record) -> None:
         match event["event"]:
-            case "run_restored":
+            case "run_restored" | "run_went_back":
                 self._steps, self._unwritten, self._stored = {}, [], event["outer_step"]
                 self._alone = {}
             case "run_started":

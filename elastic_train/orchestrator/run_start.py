@@ -58,6 +58,7 @@ async def log_start(run: RunContext, name: str) -> None:
         version=full_version(),
         name=name,
         run_dir=str(run.folder.path),
+        goes_back=config.recovery.on_spike == "go_back" or None,
         **{field: value for field, value in asdict(subject).items() if value},
     )
     if checkpoint is not None and start.earlier is not None:

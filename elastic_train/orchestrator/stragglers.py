@@ -61,6 +61,10 @@ class _Replica:
     suspects: tuple[str, ...] | None = None
     """The hosts that may be at fault; None while it is not slow."""
 
+    def begin_anew(self) -> None:
+        self.window.clear()
+        self.tps = 0.0
+
 
 class Stragglers:
     """Follows the log and the metrics, and writes ``replica_slow``."""
@@ -84,14 +88,17 @@ class Stragglers:
             case "replica_removed" | "replica_retired":
                 self._replicas.pop(event["replica"], None)
             case "first_step" if (replica := self._replicas.get(event["replica"])) is not None:
-                replica.hardware, replica.tps = event.get("hardware", ""), 0.0
-                replica.window.clear()
+                replica.hardware = event.get("hardware", "")
+                replica.begin_anew()
 
     def on_metrics(self, record: Record) -> None:
         replica, now = self._replicas.get(record["replica"]), self._clock.monotonic()
         if replica is None or not record.get("step_tps"):
             return
         window = replica.window
+        if replica.tps and now - window[-1].at > max(WINDOW_S, window[-1].at - window[0].at):
+            # It has sat out or waited, and its peers' figures are of a later time.
+            replica.begin_anew()
         window.append(_Logged(now, record["step_tps"], record.get("slowest_rank")))
         while len(window) > WINDOW_RECORDS and now - window[1].at >= WINDOW_S:
             window.popleft()

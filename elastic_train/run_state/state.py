@@ -64,6 +64,8 @@ class RunState:
         self.steps: int | None = None
         """The planned inner steps of the run."""
         self.procs_per_replica = 1
+        self.goes_back = False
+        """Whether the run undoes a lasting spike by itself."""
         self.inner_step = 0
         self.outer_step = 0
         self.quorum: QuorumRecord | None = None
@@ -312,6 +314,7 @@ class RunState:
         self.run_dir = event.get("run_dir", "")
         self.steps = event.get("steps")
         self.procs_per_replica = event.get("procs_per_replica", 1)
+        self.goes_back = event.get("goes_back", False)
         self.tokens_planned = event.get("tokens")
         self.tokens_before = event.get("tokens_before", 0)
         # Older logs lack the field. Its value follows from the plan, unless the run was resumed.

@@ -56,6 +56,7 @@ class FakeScheduler(Scheduler):
         self.waiting: list[str] = []
         """The names of the allocations that wait for a host."""
         self.granted: list[str] = []
+        self.blamed: list[str] = []
         self.leaving: set[str] = set()
         self.near_limit: set[str] = set()
         self.knows_free_hosts = False
@@ -101,6 +102,9 @@ class FakeScheduler(Scheduler):
         self._used[host] -= 1
         self.near_limit.discard(host)
         self.add(host)
+
+    def blame(self, hosts: Collection[str]) -> None:
+        self.blamed += hosts
 
     def may_have_hosts(self, avoid: Collection[str] = ()) -> bool:
         return not self.knows_free_hosts or bool(self._fitting(avoid))

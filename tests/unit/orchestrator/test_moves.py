@@ -1,6 +1,7 @@
 """A replica moves to other hosts, its successor first. Each scene also checks that all hosts are given back."""
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ from elastic_train.orchestrator.actor_handle import ReplicaActorLost
 from elastic_train.orchestrator.moves import Moves
 from elastic_train.orchestrator.run_attempt import RunAttempt, StartBarrier
 from elastic_train.orchestrator.scheduler import Allocation, Host
+from elastic_train.orchestrator.stragglers import WINDOW_S
 from elastic_train.replica.health.failure import ProcessEnd
 from tests.support.live_scene import DEVICE_ERROR, LiveScene
 from tests.support.scene import END_S, KILLED, Scene, play
@@ -595,5 +597,68 @@ def test_a_replica_that_leaves_anyway_gets_no_successor(tmp_path: Path) -> None:
             scene.run.draining = True
             assert await scene.drain(host="a") == {"ok": False, "text": "the run is ending, so all its replicas leave"}
             assert (await draining(scene), scene.events("successor_requested")) == ([], [])
+
+    play(scenario)
+
+
+class SlowScene(LiveScene):
+    """Replica 0 is slow on some hosts."""
+
+    def __init__(self, folder: Path, hosts: str, slow_hosts: str, on_slow: str = "move") -> None:
+        super().__init__(folder, hosts, {"recovery.on_slow": on_slow, "recovery.reallocations": 1})
+        self.run.log.subscribe(self.run.stragglers.on_event)
+        self.slow_hosts = slow_hosts
+
+    async def train(self) -> None:
+        for _ in range(10):
+            self.clock.advance(WINDOW_S / 3)
+            for slot in (0, 1):
+                tps = 50 if self.host_of(slot) in self.slow_hosts else 100
+                self.run.stragglers.on_metrics({"replica": slot, "step": 1, "step_tps": tps})
+        await self.settle()
+
+
+def test_a_slow_replica_moves_successor_first_and_only_while_that_may_help(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with SlowScene(tmp_path, "ab", slow_hosts="ac") as scene:
+            await scene.train()
+            scene.clock.advance(10 * TIMEOUT_S)
+            assert (await draining(scene), scene.scheduler.waiting) == ([], ["replica_0"])
+            scene.scheduler.add("cd")
+            await until_asked_to_leave(scene, "a")
+            assert scene.on("c").calls == ["start"]
+            scene.end_training(0)
+            await scene.until_on(0, "c")
+            await scene.train()
+            assert [event["host"] for event in scene.events("replica_slow")] == ["a", "c"]
+            assert [event["reason"] for event in scene.events("successor_requested")] == ["slow"]
+            assert scene.scheduler.blamed == ["a"]
+
+    play(scenario)
+
+
+@pytest.mark.parametrize(("on_slow", "requests"), [("move", ["replica_0"]), ("report", [])])
+def test_a_slow_replica_that_recovers_before_hosts_come_stays(
+    tmp_path: Path, on_slow: str, requests: list[str]
+) -> None:
+    async def scenario() -> None:
+        async with SlowScene(tmp_path, "ab", slow_hosts="a", on_slow=on_slow) as scene:
+            await scene.train()
+            assert scene.scheduler.waiting == requests
+            scene.slow_hosts = ""
+            await scene.train()
+            assert (scene.scheduler.waiting, len(scene.events("successor_withdrawn"))) == ([], len(requests))
+
+    play(scenario)
+
+
+def test_a_host_is_blamed_for_a_failed_health_check_and_not_for_a_crash(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with LiveScene(tmp_path, "abc") as scene:
+            scene.start_failures["a"] = replace(KILLED, cause="unhealthy", host="a")
+            scene.end_training(0, KILLED)
+            await scene.until_on(0, "c")
+            assert [event["level"] for event in scene.events("restart_scheduled")] == ["restart_in_place", "reallocate"]
+            assert scene.scheduler.blamed == ["a"]
 
     play(scenario)

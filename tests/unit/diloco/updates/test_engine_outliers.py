@@ -235,6 +235,10 @@ def test_a_high_loss_on_a_single_replica_is_no_spike():
     assert spikes(*[3.0] * 5, (3.0, 9.0)) == {}
 
 
+def test_a_spike_that_reaches_one_replica_first_is_reported():
+    assert spikes(*[3.0] * 5, (3.0, 9.0), 9.0) == {7: LossSpike(loss=9.0, usual_loss=3.0, good_outer_step=4)}
+
+
 def test_a_noisy_loss_and_an_unknown_one_are_no_spikes():
     chance = random.Random(0)
 

@@ -22,6 +22,7 @@ from elastic_train.observe.dashboard.page_state import COMMIT_COLUMNS, PageState
 from elastic_train.observe.history import RunHistory
 from elastic_train.observe.logged_steps import FIGURES
 from elastic_train.observe.status import as_dict, read_run_state
+from elastic_train.run_state.job_record import JobRecord
 from elastic_train.run_state.timeline import BUCKETS
 from elastic_train.storage.line_file import LineFile
 from tests.support import walkthrough
@@ -368,3 +369,19 @@ def test_polling_survives_a_briefly_unreadable_folder(
 
     asyncio.run(looking())
     assert len(caplog.records) == 1
+
+
+def test_it_follows_a_job_into_its_next_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(app_module, "_NEXT_RUN_S", 0.01)
+    job = JobRecord(id="7", earlier={})
+    job.write(first := walkthrough.write(tmp_path / "run"))
+
+    async def look(client: TestClient) -> None:
+        assert (await (await client.get("/healthz")).json())["run"] == "succeeded"
+        stream = await client.get("/api/live")
+        job.write(walkthrough.write(tmp_path / "run-2", upto=5))
+        # The page reconnects when its stream ends.
+        await stream.read()
+        assert (await (await client.get("/healthz")).json())["run"] == "running"
+
+    visit(first, look)

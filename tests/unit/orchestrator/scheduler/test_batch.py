@@ -3,7 +3,7 @@
 import asyncio
 import math
 import threading
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import Any
@@ -14,7 +14,6 @@ from elastic_train.config import EnvironmentProblem, OrchestratorConfig, RunConf
 from elastic_train.futures import cancel_all
 from elastic_train.orchestrator.scheduler import batch, interface, worker_link
 from elastic_train.orchestrator.scheduler.batch import BatchAllocation, BatchScheduler
-from elastic_train.orchestrator.scheduler.failed_hosts import FailedHosts
 from elastic_train.orchestrator.scheduler.queue import (
     BatchQueue,
     JobLook,
@@ -499,17 +498,6 @@ def test_a_host_is_lost_with_its_connection(answer: Answer, message: str) -> Non
     description, waited_s = asyncio.run(scenario())
     assert description == message
     assert waited_s >= 0.3
-
-
-def test_a_failed_host_is_listed_until_it_has_cooled_down() -> None:
-    failed_hosts = FailedHosts(cool_down_s=10)
-    failed_hosts.record(["b", "a"], now=0)
-    failed_hosts.record(["c"], now=5)
-    names: Callable[[float], tuple[str, ...]] = failed_hosts.names
-    assert (names(6), names(10), names(15)) == (("a", "b", "c"), ("c",), ())
-    failed_hosts.record(["d"], now=20)
-    failed_hosts.forget()
-    assert names(20) == ()
 
 
 def test_a_waiting_reason_is_reported_once_whatever_its_numbers() -> None:

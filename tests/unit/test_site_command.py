@@ -1,0 +1,43 @@
+import sys
+
+import psutil
+import pytest
+
+from elastic_train.site_command import CommandFailed, SiteCommand
+from tests.support.waiting import wait_until
+
+
+def run(*words, timeout_s=60, **given):
+    with SiteCommand(words, {"GREETING": "hello"}) as command:
+        command.run(timeout_s, **given)
+
+
+def test_it_gets_its_words_as_they_are_with_its_input_and_variables(tmp_path):
+    odd = tmp_path / "$(false); a b"
+    run("sh", "-c", '(cat; echo "$GREETING") > "$0"', str(odd), standard_input=b"in\n")
+    assert odd.read_text() == "in\nhello\n"
+
+
+@pytest.mark.parametrize(
+    ("words", "failure"),
+    [
+        (["sh", "-c", "echo first; echo GPU 3 is lost >&2; exit 7"], "has ended with exit code 7: GPU 3 is lost$"),
+        (["sh", "-c", "kill -TERM $$"], "was killed by signal 15$"),
+        (["no such program"], r"cannot be started \(No such file or directory\)"),
+    ],
+)
+def test_a_failure_is_told_with_the_last_output(words, failure):
+    with pytest.raises(CommandFailed, match=failure):
+        run(*words, standard_input=b"unread" * 100_000)
+
+
+def test_one_that_hangs_is_ended_with_all_that_it_has_started(tmp_path):
+    def running():
+        return [
+            process for process in psutil.process_iter(["cmdline"]) if str(tmp_path) in (process.info["cmdline"] or ())
+        ]
+
+    hang = "import os, signal; os.fork(); signal.pause()"
+    with pytest.raises(CommandFailed, match=r"has not ended within 0\.5 s"):
+        run(sys.executable, "-S", "-c", hang, str(tmp_path), timeout_s=0.5)
+    wait_until(lambda: not running())
