@@ -472,7 +472,7 @@ _SYNC = {
         {"outer_step": "", "inner_step": "", "error": "missing if it was still writing the checkpoint before"},
     ),
     "checkpoint_found": EventType(
-        "the run ends, and its newest checkpoint has no `checkpoint_saved`, as when the writer died first",
+        "the run ends, and its newest checkpoint is not that of the last `checkpoint_saved`, as when its writer died",
         {"outer_step": "", "inner_step": "", "path": "", "resumable": "false if it holds only the weights"},
         console=("found in",),
     ),

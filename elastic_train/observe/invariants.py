@@ -220,8 +220,7 @@ class _Holders:
     def apply(self, event: Record) -> None:
         match event["event"]:
             case "run_restored" | "run_went_back":
-                self._steps, self._unwritten, self._stored = {}, [], event["outer_step"]
-                self._alone = {}
+                self._begin_from(event["outer_step"])
             case "run_started":
                 # A resumed run numbers its incarnations anew.
                 self._steps, self._unwritten = {}, self._writable_commits()
@@ -229,6 +228,9 @@ class _Holders:
                 self._alone, self._orphans = {}, set()
                 # The releases without this field killed the ranks of a dead ReplicaActor.
                 self._orphans_write = "step_tokens" in event
+            case "checkpoint_found" if event["outer_step"] < self._stored:
+                # It could not go back once more, and has removed the checkpoints of the bad stretch.
+                self._begin_from(event["outer_step"])
             case "checkpoint_saved" | "checkpoint_found" if event.get("resumable", True):
                 self._stored = max(self._stored, event["outer_step"])
             case "sync_committed" | "caught_up" | "heal_finished" if _key(event) not in self._ended:
@@ -256,6 +258,9 @@ class _Holders:
         if step > max(outer_step, self._stored):
             return f"replica {replica} incarnation {incarnation} held outer step {step} and was not killed"
         return f"outer step {self._stored} was written" if self._stored > outer_step else ""
+
+    def _begin_from(self, stored: int) -> None:
+        self._steps, self._unwritten, self._alone, self._stored = {}, [], {}, stored
 
     def _writable_commits(self) -> list[_HeldCommit]:
         living = self._steps | {key: step for key, step in self._alone.items() if key in self._orphans}

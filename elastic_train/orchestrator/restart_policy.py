@@ -191,7 +191,7 @@ def decide_restore(
     # As for a replica, an orderly drain proves no defect.
     counting = [earlier for earlier in failures if earlier.cause != "preempted"]
     if failure.cause != "preempted" and _restores_spent(counting, recovery.forgive_after_s) > recovery.restores:
-        used = f"the run went back to a checkpoint {len(history)} times before"
+        used = f"the run went back to a checkpoint {'once' if len(history) == 1 else f'{len(history)} times'} before"
         return Stop(failure.cause, f"{failure.reason}; {used} (recovery.restores = {recovery.restores})")
     return RestoreAll(backoff_s(_restores_spent(failures, recovery.forgive_after_s), recovery, jitter))
 

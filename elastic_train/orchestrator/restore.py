@@ -105,6 +105,10 @@ class Restorer:
             # A joiner has got the state meanwhile. Its checkpoint is newer, and may replace the chosen one.
             return await self._restore(run_attempt, request, healthy_s=healthy_s)
         if isinstance(decision, Stop):
+            if good is not None:
+                # The log's newest checkpoint has just been removed.
+                steps = {"outer_step": good.info.outer_step, "inner_step": good.info.step}
+                run.log.emit("checkpoint_found", **steps, path=str(good.path), resumable=True)
             return RunResult(status="failed", cause=decision.cause, reason=decision.reason)
         assert checkpoint is not None, "without one the decision is to stop"
         self._history.append(failure)

@@ -41,10 +41,10 @@ def test_a_run_goes_back_before_bad_data_loses_its_controller_and_ends_by_the_sa
     first.wait_for_event("sync_committed", END_S, lambda event: event["incarnation"] == 1)
     first.process.kill()
     first.wait(END_S)
+    assert "if it lasts, the run goes back by itself" in first.tail(200)
     second = launch("llama3_tiny.toml", *flags)
     assert second.wait(END_S) == 0, second.tail()
 
-    assert "if it lasts, the run goes back by itself" in first.tail(200)
     assert back["inner_step"] <= 40
     assert back["inner_step"] + back["steps"] >= 48
     assert back["tokens"] == back["steps"] * SAMPLES_OF_A_STEP * SEQ_LEN
