@@ -40,6 +40,7 @@ _MODULES = (
     "events",
     "lifecycle",
     "run_state.changes",
+    "run_state.hosts",
     "run_state.learning",
     "run_state.log_cache",
     "run_state.outer_steps",

@@ -20,6 +20,7 @@ READS_FOR_OTHERS = (
     "config/diloco_schema.py",
     "config/derived.py",
     "config/scheduler/kubernetes_template.py",
+    "observe/alerts.py",
 )
 # People read it in the run's folder.
 RECORDED = {"job.description": frozenset({"config.toml"})}

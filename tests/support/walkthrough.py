@@ -18,6 +18,8 @@ SHOWN_FIELDS: dict[str, dict[str, Any]] = {
     "run_degraded": {"live": 1},
     "run_restored": {"outer_step": 1, "path": "p"},
     "syncs_lost": {"outer_step": 1, "inner_step": 20, "lost_with": 0},
+    "run_went_back": {"cause": "loss_spike", "outer_step": 1, "inner_step": 20, "step": 60, "steps": 40, "tokens": 9},
+    "replica_slow": {"hosts": ["a"], "step": 20, "step_tps": 50.0, "usual_tps": 100.0, "than": "peers"},
     "run_split": {"outer_step": 1, "replicas": [0, 1]},
     "run_finished": {"status": "failed", "inner_step": 1, "outer_step": 0},
     "lighthouse_started": {"address": "http://a:1", "pid": 1, "restarts": 1},

@@ -90,7 +90,7 @@ class StepMetrics(MetricsProcessor):
     """Writes a note to the event log; set by the trainer."""
     gather_texts: Callable[[str], list[str]]
     """Returns the text of each of the replica's ranks; set by the trainer."""
-    take_pace: Callable[[float], dict[str, float]]
+    take_pace: Callable[[float], dict[str, float]] | None = None
     """As ``Pace.take``, given the time spent on batches; set by the trainer."""
     validation_loss = math.nan
     """The loss of the last evaluation."""
@@ -132,7 +132,7 @@ class StepMetrics(MetricsProcessor):
             self.has_quantization = True
         # Read it first: torchtitan resets the peak.
         memory_gib = self.device_memory_monitor.get_peak_stats().max_reserved_gib
-        pace = self.take_pace(sum(self.data_loading_times))
+        pace = {} if self.take_pace is None else self.take_pace(sum(self.data_loading_times))
         super().log(step, global_avg_loss, global_max_loss, grad_norm, extra_metrics)
         figures = {"torchtitan": self._all_figures()} if self.config.enable_wandb else {}
         if self.sink is not None:

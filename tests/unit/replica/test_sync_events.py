@@ -172,7 +172,7 @@ WRITTEN: dict[str, tuple[Act, list[dict[str, Any]]]] = {
     ),
     "first step": (
         lambda sync_events: sync_events.on_first_step(41, "rocm", "MI355X"),
-        [{"event": "first_step", "inner_step": 41, "device": "rocm"}],
+        [{"event": "first_step", "inner_step": 41, "device": "rocm", "hardware": "MI355X"}],
     ),
     "note": (lambda sync_events: sync_events.note("a hint"), [{"event": "note", "text": "a hint"}]),
     "finished": (
