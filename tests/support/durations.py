@@ -16,7 +16,7 @@ import pytest
 FILE = "tests/durations.json"
 """Seconds by kind and test, on two fast cores with the Makefile's workers."""
 KINDS = ("quick", "slow", "clusters", "extended")
-SHARES = 36
+SHARES = 48
 KEPT_FROM_S = 2.0
 """Shorter tests are too many to list."""
 
