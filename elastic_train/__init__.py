@@ -31,6 +31,7 @@
 - ``clock``: time as an argument
 - ``futures``: helpers for asyncio tasks, and for Monarch's futures and endpoints
 - ``helper_process``: calls a function in a process of its own, which ends with its parent
+- ``site_command``: runs a command that the config names, with a time limit
 - ``process_setup``: output redirection and the DNS timeout
 - ``machine_limits``: the cores and memory that this process may use
 - ``system_calls``: ending with the parent, pidfds and files in memory, on every build of Python

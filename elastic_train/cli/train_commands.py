@@ -418,7 +418,7 @@ def _train(
                 history=history,
             )
         except Exception as error:
-            # Whoever has just typed the command sees that it is refused.
+            # A user that has just typed the command sees that it is refused.
             if alerts is not None and (job is not None or view.run_state.started_t is not None):
                 alerts.on_end("failed", str(error) or type(error).__name__)
             raise

@@ -309,7 +309,7 @@ class DashboardConfig:
 
 @section
 class AlertsConfig:
-    """Whom the run tells of failures, slow replicas, spikes, standstills, missed checkpoints and its end."""
+    """Where the run reports failures, slow replicas, spikes, standstills, missed checkpoints and its end."""
 
     command: Strings = ()
     """A command with its arguments, run without a shell on the controller's host. It gets each alert as a line of JSON

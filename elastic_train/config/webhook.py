@@ -1,4 +1,4 @@
-"""``alerts.webhook``: whoever has the URL can post to that channel, so no loaded config has it.
+"""``alerts.webhook``: the URL alone allows posts to that channel, so no loaded config has it.
 
 Configs are stored with runs and checkpoints, sent to all hosts, and shown in reports. They get the name of an
 environment variable in its place.

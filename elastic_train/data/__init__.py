@@ -16,6 +16,7 @@
 - ``shards/``: divides a source into virtual shards of samples
 - ``shuffle``: permutations that need no memory
 - ``position``: positions in the virtual shards
+- ``skips``: the samples that a run leaves out after it has gone back
 - ``owners``: each shard's reader, and how that changes
 - ``loader``: the data loader of one rank
 - ``mixing``: which source gives a reader's next sample; the epochs of each source

@@ -87,7 +87,7 @@ def job_lock(folder: Location, *, on_wait: Callable[[str], None], on_lost: Calla
 def this_machine() -> str:
     """Return ``Holder.machine``; empty if it is unknown. Containers share the kernel's id, but not their pids."""
     try:
-        return f"{Path('/proc/sys/kernel/random/boot_id').read_text().strip()} {os.readlink('/proc/self/ns/pid')}"
+        return f"{Path('/proc/sys/kernel/random/boot_id').read_text(encoding='ascii').strip()} {os.readlink('/proc/self/ns/pid')}"
     except OSError:
         return ""
 

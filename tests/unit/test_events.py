@@ -43,7 +43,7 @@ def test_the_event_types_of_the_contract_are_there() -> None:
     assert set(contract.split()) <= EVENTS.keys()
     causes = """
         proc_exit signal exception device_error comm_error hang heartbeat_lost host_lost preempted
-        start_timeout heal_failed diverged non_finite outlier split data_error config_error
+        start_timeout heal_failed diverged non_finite outlier split data_error config_error unhealthy loss_spike
     """
     assert set(causes.split()) == CAUSES
 

@@ -21,6 +21,7 @@ The modules:
 - ``ssh``: the "ssh" and "process" schedulers
 - ``host_pool``: chooses the hosts of the "ssh" scheduler
 - ``queue``: ``BatchQueue``, the interface to a batch system
+- ``failed_hosts``: how long a host is avoided
 - ``batch``: the scheduler for any ``BatchQueue``
 - ``slurm/``: SLURM's queue, and the controller as a SLURM job
 - ``kubernetes/``: Kubernetes' queue, and the manifests that start a controller
