@@ -87,7 +87,8 @@ def job_lock(folder: Location, *, on_wait: Callable[[str], None], on_lost: Calla
 def this_machine() -> str:
     """Return ``Holder.machine``; empty if it is unknown. Containers share the kernel's id, but not their pids."""
     try:
-        return f"{Path('/proc/sys/kernel/random/boot_id').read_text(encoding='ascii').strip()} {os.readlink('/proc/self/ns/pid')}"
+        boot_id = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+        return f"{boot_id} {os.readlink('/proc/self/ns/pid')}"
     except OSError:
         return ""
 
