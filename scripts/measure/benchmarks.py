@@ -53,6 +53,7 @@ COMMANDS = {
     "large_state": "bench_scale",
     "many_replicas": "bench_replicas --replicas 4 --replicas 64 --kills 0",
     "data": "bench_data --scale 0.5",
+    "store": "bench_store",
     "simulator": "explore --seconds 60",
 }
 """What follows ``python -m scripts.`` for each name."""

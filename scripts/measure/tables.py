@@ -313,6 +313,22 @@ def _scale(figures: Figures) -> str:
     )
 
 
+def _store(figures: Figures) -> str:
+    store = figures["store"]
+    return table(
+        (
+            f"{store['bytes'] / 1e9:.1f} GB, at {store['mb_per_s']:.0f} MB/s for each connection",
+            "serial",
+            "elastic_train",
+            "ratio",
+        ),
+        [
+            (name, *(f"{store[name][way]:.0f} MB/s" for way in ("serial", "parallel")), f"{store[name]['ratio']:.1f}")
+            for name in ("write", "verify", "load")
+        ],
+    )
+
+
 def _start(figures: Figures) -> str:
     start, imports = figures["start"], figures["imports"]
     return (
@@ -366,5 +382,6 @@ _BLOCKS: Mapping[str, Callable[[Figures], str]] = {
     "sync": _sync,
     "device": _device,
     "scale": _scale,
+    "store": _store,
     "start": _start,
 }

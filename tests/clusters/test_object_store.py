@@ -155,7 +155,8 @@ def test_a_server_that_is_away_delays_a_write_and_a_restore(folder, store, tmp_p
     # Until the clients' own retries are spent.
     wait_until(lambda: writer.is_busy() and caplog.text.count(f"waiting for the store of {folder}") >= 3, within_s=120)
     threading.Event().wait(OUTAGE_S)
-    assert (restored, [" stalls: " in note for note in writer.notes]) == ([], [True])
+    # The writer may stall, hand over further parts, and stall again.
+    assert (restored, {" stalls: " in note for note in writer.notes}) == ([], {True})
     store.up()
     writer.wait()
     restore.join(END_S)
