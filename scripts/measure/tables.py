@@ -314,17 +314,15 @@ def _scale(figures: Figures) -> str:
 
 
 def _store(figures: Figures) -> str:
-    store = figures["store"]
+    def rates(of: Figures) -> str:
+        return f"{of['parallel']:.0f} against {of['serial']:.0f} MB/s: {of['ratio']:.1f} times"
+
+    works = ("write", "verify", "load")
     return table(
-        (
-            f"{store['bytes'] / 1e9:.1f} GB, at {store['mb_per_s']:.0f} MB/s for each connection",
-            "serial",
-            "elastic_train",
-            "ratio",
-        ),
+        ("each connection", "file", *works),
         [
-            (name, *(f"{store[name][way]:.0f} MB/s" for way in ("serial", "parallel")), f"{store[name]['ratio']:.1f}")
-            for name in ("write", "verify", "load")
+            (f"{store['mb_per_s']:.0f} MB/s", f"{store['bytes'] / 1e9:.1f} GB", *(rates(store[work]) for work in works))
+            for store in (figures["store"], figures["slow_store"])
         ],
     )
 
