@@ -19,6 +19,8 @@ REPLICA_LIMIT = 1 << 14
 """Replicas of a run. Readers of its log keep a record for each."""
 IMPORT_WAIT = "PyTorch to be imported"
 """The ``what`` of the wait that is part of every start on a host with a fork server. It is no trouble."""
+CHECKPOINT_WAIT = "checkpoint "
+"""Begins the ``what`` of a load from an object store."""
 LINK_WAIT = "a broken link"
 """The ``what`` of the wait that follows ``link_broken``."""
 PREEMPTED = "a process of it was told to end, by SIGTERM"

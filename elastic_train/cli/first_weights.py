@@ -130,6 +130,10 @@ def _download(flag: str, name: str, patterns: Sequence[str], revision: str | Non
     from huggingface_hub.errors import GatedRepoError, HFValidationError, RepositoryNotFoundError
     from huggingface_hub.utils.tqdm import disable_progress_bars
 
+    from elastic_train.data.host_cache import hub_answers
+
+    # For its timeouts.
+    hub_answers.install()
     try:
         # Without a revision it fetches only the small files.
         with nullcontext() if revision and sys.stderr.isatty() else disable_progress_bars():

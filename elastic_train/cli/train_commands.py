@@ -338,6 +338,17 @@ def run_controller_job(
     # The first process of a container ignores signals for which it has no handler.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     ignore_write_errors()
+
+    from elastic_train.clock import SystemClock
+    from elastic_train.orchestrator.patience import patiently
+
+    # As a whole: the scheduler, and the stores of checkpoints, weights and data, are each checked on the way.
+    return patiently(lambda: _train_in_job(config, run_dir, resume, code, overriding), click.echo, SystemClock())
+
+
+def _train_in_job(
+    config: Path, run_dir: Path, resume: Location | None, code: Path | None, overriding: tuple[str, ...]
+) -> int:
     loaded = load_config(config, {}, os.environ)
 
     from elastic_train.orchestrator.auto_resume import take_job

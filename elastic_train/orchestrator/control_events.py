@@ -71,6 +71,13 @@ class IncarnationEvent(SlotEvent):
 
 
 @dataclass(frozen=True)
+class WaitStarted(IncarnationEvent, name="wait_started"):
+    """The start's timeout does not end a run whose replicas still load their checkpoint from a store."""
+
+    what: str
+
+
+@dataclass(frozen=True)
 class _ProcessesEvent(IncarnationEvent):
     pids: list[int]
     created: list[float]

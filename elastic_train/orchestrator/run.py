@@ -21,7 +21,7 @@ from elastic_train.data.host_cache.corpus import tokenizer_folder
 from elastic_train.data.host_cache.preparation import prepare
 from elastic_train.data.input_checks import check_inputs, check_tokens, has_nothing_to_evaluate
 from elastic_train.data.resumed_data import resume_data
-from elastic_train.data.run_data import DATA_FILE, RunData, data_notes, pin_data, to_json
+from elastic_train.data.run_data import DATA_FILE, RunData, data_notes, pin_data, to_json, with_listings
 from elastic_train.data.tokenization.tokenizer import FOLDER as TOKENIZER
 from elastic_train.data.tokenization.tokenizer import copy_tokenizer, write_template
 from elastic_train.events import EventLog, Record
@@ -143,7 +143,7 @@ def _check_and_run(
     _check_accelerators(config, history.latest(REPLICAS, config.orchestrator.replicas))
     check_scheduler(config)
     _check_tls(config)
-    require_store(config, writes=True)
+    notes = (*notes, *require_store(config, writes=True))
     config = _with_seed(config)
     # The folder stores the config without these addresses, since it may be reused on another machine.
     addressed = with_addresses(config)
@@ -292,6 +292,8 @@ def _prepare_data(
     notes = [*data_notes(data), *notes]
     if config.scheduler.is_on_this_machine:
         prepare(data, progress)
+    else:
+        data = with_listings(data, progress)
     return data, notes
 
 

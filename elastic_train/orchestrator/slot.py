@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
 from elastic_train.config.fault_spec import FaultSpec
-from elastic_train.event_types import ASKED_TO_LEAVE, PREEMPTED
+from elastic_train.event_types import ASKED_TO_LEAVE, CHECKPOINT_WAIT, PREEMPTED
 from elastic_train.events import Record
 from elastic_train.futures import cancel_all, first_of
 from elastic_train.lifecycle import IllegalTransition, ReplicaLifecycle, ReplicaState, Trigger
@@ -549,6 +549,7 @@ class ReplicaSlot:
             return failure
         # The log must show this incarnation's start before the barrier opens.
         await self.merge_events()
+        run_attempt.barrier.mark_unblocked(self.slot)
         if self._is_removed():
             return None
         if run_attempt.barrier.is_open:
@@ -646,6 +647,9 @@ class ReplicaSlot:
                 run_attempt.members.discard(self.slot)
             case control_events.CheckpointSaved(resumable=True):
                 run_attempt.saved_step = max(run_attempt.saved_step, event.outer_step)
+            case control_events.WaitStarted() if event.what.startswith(CHECKPOINT_WAIT):
+                # Until its start ends. The ranks' own timeouts bound the load.
+                run_attempt.barrier.mark_blocked(self.slot)
             case control_events.FailureDetected():
                 self._failed_in = self._incarnation_number
                 run_attempt.holders.discard(self.slot)

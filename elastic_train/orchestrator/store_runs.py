@@ -36,10 +36,10 @@ _NOT_IN_A_NAME = re.compile(r"[^A-Za-z0-9._-]")
 _LIKE_A_STEP = re.compile(r"^(?=step(-|$))")
 
 
-def require_store(config: RunConfig, *, writes: bool) -> None:
-    """Raise StoreRefused if ``checkpoint.folder`` is on a store that this machine cannot use."""
-    if isinstance(folder := location(config.checkpoint.folder), StorePath):
-        folder.require(writes=writes)
+def require_store(config: RunConfig, *, writes: bool) -> list[str]:
+    """Raise StoreRefused if this machine cannot use the store of ``checkpoint.folder``. Return what it lacks."""
+    folder = location(config.checkpoint.folder)
+    return folder.require(writes=writes) if isinstance(folder, StorePath) else []
 
 
 def variables_left_here(config: RunConfig) -> list[str]:

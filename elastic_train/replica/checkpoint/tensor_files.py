@@ -22,6 +22,7 @@ from torch.distributed.checkpoint.storage import WriteResult
 from torch.futures import Future
 
 from elastic_train.data import read_monitor
+from elastic_train.event_types import CHECKPOINT_WAIT
 from elastic_train.replica.checkpoint.host_copies import HostCopies
 from elastic_train.replica.checkpoint.manifest_file import (
     PIECE,
@@ -157,7 +158,8 @@ class _TensorReader(dcp.FileSystemReader):
 
     def _waiting(self) -> AbstractContextManager[None]:
         is_on_store = isinstance(self._folder, StorePath)
-        return read_monitor.current().wait_for_store(f"checkpoint {self._folder}") if is_on_store else nullcontext()
+        subject = f"{CHECKPOINT_WAIT}{self._folder}"
+        return read_monitor.current().wait_for_store(subject) if is_on_store else nullcontext()
 
 
 def _in_reading_order(span: range) -> tuple[range, ...]:

@@ -221,12 +221,13 @@ def judge_store(config: RunConfig) -> Iterator[Finding]:
     """Check that the checkpoints' store can be written, and that the hosts get the variables for any store."""
     if is_url(config.checkpoint.folder):
         try:
-            require_store(config, writes=True)
+            lacks = require_store(config, writes=True)
         except StoreRefused as refusal:
             in_pod = "a controller in a pod may still reach it: run the doctor there"
             yield warning(str(refusal), in_pod) if config.scheduler.kind == "kubernetes" else error(str(refusal))
         else:
             yield ok(f"{config.checkpoint.folder} can be listed, written and read from this machine")
+            yield from map(warning, lacks)
     if note := credentials_note(config):
         fact, _, remedy = note.rpartition(": ")
         yield warning(fact, remedy)

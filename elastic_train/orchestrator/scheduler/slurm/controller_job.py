@@ -15,11 +15,13 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import NamedTuple
 
+from elastic_train.clock import SystemClock
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
 from elastic_train.config.scheduler.slurm_checks import save_margin_s
 from elastic_train.orchestrator import run_folder
 from elastic_train.orchestrator.auto_resume import JobRun
 from elastic_train.orchestrator.inherited_changes import inherit
+from elastic_train.orchestrator.patience import patiently
 from elastic_train.orchestrator.resume import (
     names_checkpoint,
     refuse_step_without_run,
@@ -211,7 +213,7 @@ def requeue(config: RunConfig, job_run: JobRun) -> str:
     if job_run.resume is None and not has_resumable(checkpoint_folder(job_run.run_dir, config.checkpoint.folder)):
         return "the job is not queued again: there is no checkpoint to go on from"
     try:
-        commands.requeue(os.environ[_JOB_ID_VARIABLE])
+        patiently(lambda: commands.requeue(os.environ[_JOB_ID_VARIABLE]), logger.warning, SystemClock())
     except (JobRefused, QueueUnreachable) as error:
         return f"the job is not queued again: {error}"
     return "the job is queued again, and goes on from its newest checkpoint"
