@@ -145,7 +145,7 @@ _RUN = {
             "sources": "`name` and `tokens` of each",
         },
         console=("the run goes back to step",),
-        remedy="If it [happens often](recovery.md#going-back-by-itself), lower `optimizer.lr`, or clean the data.",
+        remedy="If it [happens often](unattended.md#going-back-by-itself), lower `optimizer.lr`, or clean the data.",
     ),
     "syncs_lost": EventType(
         "with DiLoCo, all replicas that had the last syncs have died, and a late one has made the first of them anew; "
@@ -288,7 +288,7 @@ _REPLICA = {
         remedy="Look up its [cause](#causes).",
     ),
     "replica_slow": EventType(
-        "its steps have been [clearly slow](recovery.md#a-sick-host) for a while; again only after it has recovered",
+        "its steps have been [clearly slow](unattended.md#slow-replicas) for a while; again only once it has recovered",
         {
             "rank": "that holds the others up, if that can be told",
             "host": "of that rank, or the replica's only one",

@@ -19,7 +19,7 @@ from elastic_train.events import read_all
 from elastic_train.replica.checkpoint.storage import has_resumable
 from elastic_train.run_state.job_record import runs_of
 from scripts.check_samples import differences, read_run
-from scripts.testbed.command_line import CONFIG, CONTEXT, FAILED, FLAGS, PASSED, main
+from scripts.testbed.command_line import CONFIG, CONTEXT, FAILED, FLAGS, JSON, PASSED, main
 from scripts.testbed.launched_run import LaunchedRun
 
 _STEPS_FOR_A_KILL = 12
@@ -52,8 +52,9 @@ class Kill(NamedTuple):
 @click.option("--seed", default=0, show_default=True, help="Decides the moments.")
 @CONFIG
 @click.option("--out", type=click.Path(path_type=Path, file_okay=False), required=True, help="A new folder.")
+@JSON
 @FLAGS
-def kill_loop(kills: int, seed: int, config: str, out: Path, flags: tuple[str, ...]) -> int:
+def kill_loop(kills: int, seed: int, config: str, out: Path, as_json: bool, flags: tuple[str, ...]) -> int:
     """Give one command again and again, and kill -9 its controller, or all its processes.
 
     A third of the kills strike the start, the last two the last checkpoint and the export, and the others the training.
@@ -62,13 +63,13 @@ def kill_loop(kills: int, seed: int, config: str, out: Path, flags: tuple[str, .
     In the end each sample must be in the model once, and there must be one exported model. With
     `-- --diloco.averaging gradients` its weights must also be those of the run that was left alone.
 
-    Prints one JSON object: kills (by what they struck), refused (twins), runs, samples, largest_difference (of a
+    The figures are: kills (by what they struck), refused (twins), runs, samples, largest_difference (of a
     weight), failed (what is wrong). Exit code 0: nothing is; 1: something is; 2: wrong use; 130: interrupted.
     """
     if out.exists():
         raise click.UsageError(f"{out} exists already: choose another --out")
     figures = play(config, out.absolute(), flags, kills=kills, seed=seed)
-    click.echo(json.dumps(figures))
+    click.echo(json.dumps(figures) if as_json else "\n".join(f"{name}: {value}" for name, value in figures.items()))
     return FAILED if figures["failed"] else PASSED
 
 

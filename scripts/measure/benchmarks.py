@@ -45,6 +45,8 @@ COMMANDS = {
     "loss_at_changes": "bench_goodput loss_at_changes",
     "soak": "soak --minutes 10 --mtbf_s 10 --calm_minutes 1 --seed 3 --controller_share 0.02 --stall_share 0.02",
     "straggler": "bench_straggler",
+    "kill_loop": "kill_loop --kills 20 --out kill_loop -- --diloco.averaging gradients",
+    "poison": "bench_poison",
     "overhead": "bench_overhead --rounds 18 --batch 2",
     "step": "bench_goodput step --rounds 20",
     "sync": "bench_sync --replicas 2 --millions 200 --rounds 5 --long_syncs 0 --connection_mbit 0",

@@ -175,6 +175,22 @@ def _faults(figures: Figures) -> str:
     )
 
 
+def _unattended(figures: Figures) -> str:
+    loop, poison = figures["kill_loop"], figures["poison"]
+    first, last = poison["poisoned_steps"]
+    went_back = poison["go_back"]["went_back"]
+    return _items(
+        f"**The same command again** (`kill_loop`), with averaged gradients. After {sum(loop['kills'].values())} kills "
+        f"the model had each of its {loop['samples']} samples once, and was exported once. No weight differed by more "
+        f"than {loop['largest_difference']:g} from a run without kills. The command was given twice at once "
+        f"{loop['refused']} times, and each time one of the two was refused.",
+        f"**Bad data** (`poison`) in steps {first} to {last} of {poison['steps']}. The clean run ends at a held-out loss "
+        f"of {poison['clean']['loss']:.2f}, and the poisoned one at {poison['poisoned']['ratio']:.3f} times that. The "
+        f"run that goes back ends at {poison['go_back']['ratio']:.3f} times that, after {len(went_back)} returns that "
+        f"skip {sum(steps for _, _, steps in went_back)} steps of data.",
+    )
+
+
 def _resize(figures: Figures) -> str:
     resize = figures["resize"]
 
@@ -373,6 +389,7 @@ _BLOCKS: Mapping[str, Callable[[Figures], str]] = {
     "goodput": _goodput,
     "time_to_loss": _time_to_loss,
     "faults": _faults,
+    "unattended": _unattended,
     "resize": _resize,
     "loss_at_changes": _loss_at_changes,
     "simulator": _simulator,
