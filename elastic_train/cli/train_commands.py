@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 import shutil
 import signal
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from contextlib import ExitStack
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -26,7 +26,7 @@ from elastic_train.config.length import FindLength
 from elastic_train.config.live import CHANGING_KEYS, ConfigHistory
 from elastic_train.config.outer_settings import MERGE_ALPHA, OPEN_KEYS
 from elastic_train.process_setup import stderr_to
-from elastic_train.storage.store_path import Location, StorePath, StoreRefused
+from elastic_train.storage.store_path import Location, StorePath, StoreRefused, is_url
 
 if TYPE_CHECKING:
     from elastic_train.data.run_data import RunData
@@ -96,68 +96,128 @@ def _run(
         if show_samples:
             raise click.UsageError("--show_samples needs --dry_run")
         ignore_write_errors()
-    with ExitStack() as stack:
-        job_run, overriding, notes = None, list(given_flags(flags)), override_notes(click.get_current_context())
-        if auto_resume:
-            job_run = _next_run(stack, config, run_dir, resume, flags, dry_run=dry_run)
-            if job_run.finished is not None:
-                return _report_finished(job_run.finished, "name another --run_dir", exports=not dry_run)
-            if config is None and job_run.resume is None and job_run.previous is not None:
-                config = _stored_config(job_run.earlier)
-            if job_run.resumes_own:
-                # What the job has changed while it trained is newer than the command, and it has passed that step.
-                overriding, flags = [], {**flags, "checkpoint__load_step": "-1"}
-            run_dir, resume = job_run.run_dir, job_run.resume
-        elif resume is not None:
-            from elastic_train.orchestrator.resume_candidates import whole_run
+    begin = partial(_begin, config, run_dir, resume, flags, dry_run=dry_run, show_samples=show_samples, verbose=verbose)
+    if not auto_resume:
+        return begin(None)
+    if run_dir is None:
+        raise click.UsageError("--auto_resume needs --run_dir, by which the same command finds its run again")
+    settings = _settings_of_job(config, run_dir, resume, flags)
+    if not dry_run:
+        name = run_dir.name if config is None else config.stem
+        return _work_on_job(settings, name, run_dir, resume, begin, is_scheduled=False).exit_code
 
-            resume = whole_run(resume)
-        find_length = length_finder("plan" if dry_run else "run", resume, overriding)
-        if config is not None or resume is not None:
-            loaded, name = load_named(config, resume, flags, find_length)
-        else:
-            loaded, name = load(examples()[_EXAMPLE], flags, is_users=False, find_length=find_length), _EXAMPLE
-            note = f"no CONFIG was named, so this is the example {_EXAMPLE}; {PROGRAM} init writes a config of your own"
-            loaded = replace(loaded, notes=(note, *loaded.notes))
-        loaded = replace(loaded, notes=(*notes, *loaded.notes, *_job_notes(loaded.config, job_run)))
-        loaded, history = _with_history(loaded, resume, overriding)
-        if dry_run:
-            return _show_plan(loaded, run_dir, resume, show_samples)
-        job, lost_run = (None, None) if job_run is None else (job_run.job, job_run.lost)
-        return _train(loaded, history, name, run_dir, resume, job, verbose=verbose, lost_run=lost_run)
+    from elastic_train.orchestrator.auto_resume import plan_job_run
+
+    job_run = plan_job_run(settings.config, run_dir, resume, is_scheduled=False)
+    return begin(job_run) if job_run.finished is None else _report_finished(job_run.finished, is_scheduled=False)
 
 
-def _next_run(
-    stack: ExitStack,
+def _begin(
     config: Path | None,
     run_dir: Path | None,
     resume: Location | None,
     flags: Mapping[str, str | None],
+    job_run: JobRun | None,
     *,
     dry_run: bool,
-) -> JobRun:
-    """Return the next run of ``--auto_resume``. Unless it is a dry run, ``stack`` then holds the job's lock."""
-    if run_dir is None:
-        raise click.UsageError("--auto_resume needs --run_dir, by which the same command finds its run again")
+    show_samples: int | None,
+    verbose: bool,
+) -> int:
+    """Load the config of ``run``, and train it or show its plan."""
+    overriding, notes = list(given_flags(flags)), override_notes(click.get_current_context())
+    if job_run is not None:
+        if config is None and job_run.resume is None and job_run.previous is not None:
+            config = _stored_config(job_run.earlier)
+        if job_run.resumes_own:
+            # What the job has changed while it trained is newer than the command, and it has passed that step.
+            overriding, flags = [], {**flags, "checkpoint__load_step": "-1"}
+        run_dir, resume = job_run.run_dir, job_run.resume
+    elif resume is not None:
+        from elastic_train.orchestrator.resume_candidates import whole_run
+
+        resume = whole_run(resume)
+    find_length = length_finder("plan" if dry_run else "run", resume, overriding)
+    if config is not None or resume is not None:
+        loaded, name = load_named(config, resume, flags, find_length)
+    else:
+        loaded, name = load(examples()[_EXAMPLE], flags, is_users=False, find_length=find_length), _EXAMPLE
+        note = f"no CONFIG was named, so this is the example {_EXAMPLE}; {PROGRAM} init writes a config of your own"
+        loaded = replace(loaded, notes=(note, *loaded.notes))
+    loaded = replace(loaded, notes=(*notes, *loaded.notes, *_job_notes(loaded.config, job_run)))
+    loaded, history = _with_history(loaded, resume, overriding)
+    if dry_run:
+        return _show_plan(loaded, run_dir, resume, show_samples)
+    job, lost_run = (None, None) if job_run is None else (job_run.job, job_run.lost)
+    return _train(loaded, history, name, run_dir, resume, job, verbose=verbose, lost_run=lost_run)
+
+
+def _settings_of_job(
+    config: Path | None, run_dir: Path, resume: Location | None, flags: Mapping[str, str | None]
+) -> Loaded:
+    """Return a first look at the config of ``--auto_resume``. The whole of it depends on the checkpoint."""
     if resume is None and flags["checkpoint__load_step"] not in (None, "-1"):
         raise click.UsageError(
             f"--auto_resume would go back to that step each time: name the run with --resume {run_dir}, and give the "
             "branch another --run_dir"
         )
-
-    from elastic_train.orchestrator.auto_resume import plan_job_run, take_job
-    from elastic_train.orchestrator.store_runs import require_store
-
-    # The whole config depends on the checkpoint. This first look finds the checkpoints, and the run's length.
     earlier = _stored_config([run_dir]) or _inherited_from(resume)
     source = config or (earlier if earlier is not None and earlier.is_file() else examples()[_EXAMPLE])
-    settings = load_config(source, given_flags(flags), os.environ, is_users=config is not None, resumed=earlier).config
-    if dry_run:
-        return plan_job_run(settings, run_dir, resume, is_scheduled=False)
-    require_store(settings, writes=True)
-    return stack.enter_context(
-        take_job(settings, run_dir, resume, is_scheduled=False, say=click.echo, on_lost=_yield_to_other_controller)
-    )
+    settings = load_config(source, given_flags(flags), os.environ, is_users=config is not None, resumed=earlier)
+    if os.path.ismount(run_dir) and not is_url(settings.config.checkpoint.folder):
+        raise click.UsageError(
+            f"{run_dir} is a mount point, and later starts would write beside it, to another disk: "
+            f"give --auto_resume a --run_dir inside it, such as {run_dir / 'run'}"
+        )
+    return settings
+
+
+class _JobEnd(NamedTuple):
+    exit_code: int
+    job_run: JobRun
+
+
+def _work_on_job(
+    settings: Loaded,
+    name: str,
+    run_dir: Path,
+    resume: Location | None,
+    train: Callable[[JobRun], int],
+    *,
+    is_scheduled: bool,
+) -> _JobEnd:
+    """Train a job's next run, unless the job is finished. No user watches, so wait out outages, and alert of an end."""
+    from elastic_train.clock import SystemClock
+    from elastic_train.observe.alerts import alert_of_end
+    from elastic_train.orchestrator.auto_resume import BeingTrained, take_job
+    from elastic_train.orchestrator.patience import patiently
+    from elastic_train.orchestrator.store_runs import require_store
+
+    def attempt() -> _JobEnd:
+        # Any later request would wait for the store without a limit.
+        require_store(settings.config, writes=True)
+        with take_job(
+            settings.config,
+            run_dir,
+            resume,
+            is_scheduled=is_scheduled,
+            say=click.echo,
+            on_lost=_yield_to_other_controller,
+        ) as job_run:
+            if job_run.finished is None:
+                return _JobEnd(train(job_run), job_run)
+            exit_code = _report_finished(job_run.finished, is_scheduled=is_scheduled)
+            # Its controller was killed before it could tell of the end.
+            if _complete_export(job_run.finished) or job_run.lost is not None:
+                alert_of_end(settings, name, run_dir, "succeeded", None, click.echo)
+            return _JobEnd(exit_code, job_run)
+
+    try:
+        return patiently(attempt, click.echo, SystemClock())
+    except BeingTrained:
+        raise
+    except Exception as error:
+        alert_of_end(settings, name, run_dir, "failed", str(error) or type(error).__name__, click.echo)
+        raise
 
 
 def _stored_config(runs: Iterable[Location]) -> Path | None:
@@ -182,18 +242,26 @@ def _yield_to_other_controller() -> None:
     os.kill(os.getpid(), signal.SIGTERM)
 
 
-def _report_finished(run: Location, how_to_repeat: str, *, exports: bool = True) -> int:
-    """Say that a job is finished, and make up for an export that a kill has cut short."""
-    from elastic_train.run_state.lineage import stored_settings
-
+def _report_finished(run: Location, *, is_scheduled: bool) -> int:
+    how_to_repeat = "change job.description" if is_scheduled else "name another --run_dir"
     click.echo(f"{run} has trained this config to its last step: to train it again, {how_to_repeat}")
     if isinstance(run, Path):
         caller.report(run_dir=str(run), status="succeeded")
-        if exports and stored_settings(run, "checkpoint").get("last_save_in_hf") and not (run / "hf").exists():
-            for unfinished in run.glob(".hf.writing-*"):
-                shutil.rmtree(unfinished, ignore_errors=True)
-            click.echo("\n".join(_write_hf(run)))
     return 0
+
+
+def _complete_export(run: Location) -> bool:
+    """Make up for a finished run's export that a kill has cut short. Return whether there was one."""
+    from elastic_train.run_state.lineage import stored_settings
+
+    if not isinstance(run, Path) or (run / "hf").exists():
+        return False
+    if not stored_settings(run, "checkpoint").get("last_save_in_hf"):
+        return False
+    for unfinished in run.glob(".hf.writing-*"):
+        shutil.rmtree(unfinished, ignore_errors=True)
+    click.echo("\n".join(lines := _write_hf(run)))
+    return bool(lines)
 
 
 def load_named(
@@ -338,31 +406,13 @@ def run_controller_job(
     # The first process of a container ignores signals for which it has no handler.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     ignore_write_errors()
+    settings = load_config(config, {}, os.environ)
 
-    from elastic_train.clock import SystemClock
-    from elastic_train.orchestrator.patience import patiently
-
-    # As a whole: the scheduler, and the stores of checkpoints, weights and data, are each checked on the way.
-    return patiently(lambda: _train_in_job(config, run_dir, resume, code, overriding), click.echo, SystemClock())
-
-
-def _train_in_job(
-    config: Path, run_dir: Path, resume: Location | None, code: Path | None, overriding: tuple[str, ...]
-) -> int:
-    loaded = load_config(config, {}, os.environ)
-
-    from elastic_train.orchestrator.auto_resume import take_job
     from elastic_train.orchestrator.resume import without_load_step
     from elastic_train.orchestrator.scheduler.slurm.controller_job import TimeLimit, requeue
     from elastic_train.replica.own_code.inspection import inspected
 
-    limit = TimeLimit()
-    limit.listen()
-    with take_job(
-        loaded.config, run_dir, resume, is_scheduled=True, say=click.echo, on_lost=_yield_to_other_controller
-    ) as job_run:
-        if job_run.finished is not None:
-            return _report_finished(job_run.finished, "change job.description")
+    def train(job_run: JobRun) -> int:
         # What the job itself has changed since is newer than its flags.
         flags = () if job_run.resumes_own else overriding
         resumed, find_length = _inherited_from(job_run.resume), length_finder("run", job_run.resume, flags)
@@ -374,7 +424,7 @@ def _train_in_job(
             loaded = replace(loaded, config=without_load_step(loaded.config))
         loaded, history = _with_history(loaded, job_run.resume, flags)
         # A job's log is read after the fact, and may be all that is left of its machine.
-        exit_code = _train(
+        return _train(
             loaded,
             history,
             config.stem,
@@ -385,8 +435,12 @@ def _train_in_job(
             is_scheduled=True,
             lost_run=job_run.lost,
         )
+
+    limit = TimeLimit()
+    limit.listen()
+    exit_code, job_run = _work_on_job(settings, config.stem, run_dir, resume, train, is_scheduled=True)
     if exit_code == INTERRUPTED and limit.is_over():
-        click.echo(requeue(loaded.config, job_run))
+        click.echo(requeue(settings.config, job_run))
     return exit_code
 
 
@@ -409,11 +463,9 @@ def _train(
 
     view = _view(loaded.config, verbose=verbose)
     view.subscribers.append(caller.on_event)
-    with alerting(loaded, name, view.say) as alerts:
+    with alerting(loaded, name, view.say, lost_run) as alerts:
         if alerts is not None:
             view.subscribers.append(alerts.on_event)
-            if lost_run is not None:
-                alerts.on_lost_controller(str(lost_run))
         try:
             end = run(
                 loaded.config,
@@ -423,21 +475,20 @@ def _train(
                 resume=resume,
                 view=view,
                 job=job,
-                is_scheduled=is_scheduled,
                 code=loaded.code,
                 epochs=loaded.epochs,
                 history=history,
             )
         except Exception as error:
-            # A user that has just typed the command sees that it is refused.
-            if alerts is not None and (job is not None or view.run_state.started_t is not None):
+            # A user that has just typed the command sees that it is refused. A job may try again, and alerts itself.
+            if alerts is not None and job is None and view.run_state.started_t is not None:
                 alerts.on_end("failed", str(error) or type(error).__name__)
             raise
-        if alerts is not None:
-            alerts.on_end(end.status, end.reason)
         exported = []
         if end.status == "succeeded" and loaded.config.checkpoint.last_save_in_hf:
             exported = _write_hf(Path(view.run_state.run_dir))
+        if alerts is not None:
+            alerts.on_end(end.status, end.reason)
         lines = [*summary_lines(view.run_state), *exported]
         has_checkpoint = view.run_state.checkpoint is not None or view.run_state.resumed_from is not None
         if end.status != "succeeded" and has_checkpoint and loaded.config.diloco.traits.is_resumable:

@@ -16,6 +16,7 @@ from elastic_train import titan_fixes  # isort: skip  (must come before the rest
 
 import heapq
 import math
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -31,6 +32,7 @@ from torchtitan.components.tokenizer import BaseTokenizer
 
 from elastic_train.config import EnvironmentProblem, RunConfig, SourceConfig
 from elastic_train.config.derived import tokens_of_step
+from elastic_train.data import read_monitor
 from elastic_train.data.holdout import SEQUENCES
 from elastic_train.data.mixing import choose_source, shares_at
 from elastic_train.data.owners import ShardOwners
@@ -436,7 +438,7 @@ class ElasticDataLoader(BaseDataLoader):
         opened = self._opened[source]
         if not (skips := skips_of_shard(self.skips, self._rows[source][shard], source, opened.filled)):
             return opened.samples(shard, start)
-        return _without_skipped(partial(opened.samples, shard), start, skips)
+        return _without_skipped(partial(opened.samples, shard), start, skips, self.sources[source].name)
 
     def _nothing_to_read(self, number: int) -> EnvironmentProblem:
         source, filled = self.sources[number], self._opened[number].filled
@@ -449,13 +451,17 @@ class ElasticDataLoader(BaseDataLoader):
 
 
 def _without_skipped(
-    open_at: Callable[[ShardPosition], Samples], start: ShardPosition, skips: Mapping[int, int]
+    open_at: Callable[[ShardPosition], Samples], start: ShardPosition, skips: Mapping[int, int], name: str
 ) -> Samples:
     """A source counts the skipped samples too, and the run's positions do not."""
     skipped = sum(number for at, number in skips.items() if at < start.samples)
     samples = open_at(replace(start, samples=start.samples + skipped))
     for given in count(start.samples):
-        if (result := next(islice(samples, skips.get(given, 0), None), None)) is None:
+        if length := skips.get(given, 0):
+            # Texts must be tokenized to be counted, which takes far longer than a step may.
+            with read_monitor.current().wait_for_remote(f"{name} to be read past the skipped part"):
+                deque(islice(samples, length), maxlen=0)
+        if (result := next(samples, None)) is None:
             return
         yield result[0], replace(result[1], samples=given + 1)
 

@@ -125,11 +125,12 @@ class _ThreadMonitor(read_monitor.ReadMonitor):
     @contextmanager
     def wait_for_remote(self, source: str) -> Iterator[None]:
         self._process_monitor.report_reading("")
+        outer = self.awaited
         self._set_awaited(source, "")
         try:
             yield
         finally:
-            self._set_awaited("", "")
+            self._set_awaited(outer, "")
 
     def report_retry(self, source: str, error: str) -> None:
         self._set_awaited(source, error)

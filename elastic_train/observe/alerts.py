@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
+from pathlib import Path
 
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.config import Loaded
@@ -60,7 +61,16 @@ class _Repeats:
 class Alerts:
     """Follows a run's events, and passes alerts to `send`, which must not block. Any thread may call its methods."""
 
-    def __init__(self, name: str, send: Callable[[Record], None], clock: Clock, no_progress_s: float) -> None:
+    def __init__(
+        self,
+        name: str,
+        send: Callable[[Record], None],
+        clock: Clock,
+        no_progress_s: float,
+        lost_run: Path | None = None,
+    ) -> None:
+        """`lost_run` is the job's previous run if its controller has died, and so could not tell of that itself."""
+        self._lost_run = lost_run
         self._name = name
         self._send = send
         self._clock = clock
@@ -79,6 +89,9 @@ class Alerts:
             name = event["event"]
             if name == "sync_committed":
                 self._on_progress(event)
+            elif name == "run_started" and self._lost_run is not None:
+                text = f"the controller of {self._lost_run} has died, and another takes over"
+                self._send(self._alert("controller_lost", text))
             elif name == "note":
                 self._last_note = event["text"]
             elif (kind := _KINDS.get(name)) is not None and (text := self._text_of(event)) is not None:
@@ -90,18 +103,13 @@ class Alerts:
             now = self._clock.monotonic()
             for kind in [kind for kind, repeats in self._repeats.items() if now - repeats.since >= REPEATS_S]:
                 self._sum_up(kind)
-            if (idle_s := now - self._progress_at) >= self._no_progress_s * 2**self._standstills:
+            idle_s = now - self._progress_at
+            if self._run_state.ended_t is None and idle_s >= self._no_progress_s * 2**self._standstills:
                 self._standstills += 1
                 self._send(self._alert("no_progress", self._standstill_text(idle_s)))
 
-    def on_lost_controller(self, run_dir: str) -> None:
-        """Tell of an earlier run of the job, which could not do so itself."""
-        with self._lock:
-            text = f"the controller of {run_dir} has died, and another takes over"
-            self._send(self._alert("controller_lost", text) | {"run_dir": run_dir})
-
-    def on_end(self, status: str, reason: str | None) -> None:
-        """Send what was held back, and then the run's end."""
+    def on_end(self, status: str, reason: str | None, run_dir: Path | None = None) -> None:
+        """Send what was held back, and then the run's end. `run_dir` is for a run that has not started."""
         with self._lock:
             for kind in list(self._repeats):
                 self._sum_up(kind)
@@ -110,7 +118,8 @@ class Alerts:
             if run_state.steps is not None:
                 parts[0] += f" at step {run_state.inner_step} of {run_state.steps}"
             parts += filter(None, [reason, run_state.learning.held_out and headline.held_out(run_state)])
-            self._send(self._alert("end", "; ".join(parts)) | {"status": status})
+            fields = {"status": status, "run_dir": str(run_dir or run_state.run_dir)}
+            self._send(self._alert("end", "; ".join(parts)) | fields)
 
     def _text_of(self, event: Record) -> str | None:
         """Return None for an event that is no trouble, or no news."""
@@ -166,7 +175,9 @@ class Alerts:
 
 
 @contextmanager
-def alerting(loaded: Loaded, name: str, say: Callable[[str], None]) -> Iterator[Alerts | None]:
+def alerting(
+    loaded: Loaded, name: str, say: Callable[[str], None], lost_run: Path | None = None
+) -> Iterator[Alerts | None]:
     """Yield the alerts of a run, on their way to the config's hooks; None if it has none."""
     settings, hooks = loaded.config.alerts, list[Hook]()
     if settings.command:
@@ -177,7 +188,7 @@ def alerting(loaded: Loaded, name: str, say: Callable[[str], None]) -> Iterator[
         yield None
         return
     clock, has_ended = SystemClock(), threading.Event()
-    alerts = Alerts(name, partial(_send_to_all, hooks), clock, settings.no_progress_s)
+    alerts = Alerts(name, partial(_send_to_all, hooks), clock, settings.no_progress_s, lost_run)
 
     def keep_ticking() -> None:
         while not has_ended.wait(_TICK_S):
@@ -191,6 +202,15 @@ def alerting(loaded: Loaded, name: str, say: Callable[[str], None]) -> Iterator[
         deadline = clock.monotonic() + LAST_ALERTS_S
         for hook in hooks:
             hook.close(max(0.1, deadline - clock.monotonic()))
+
+
+def alert_of_end(
+    loaded: Loaded, name: str, run_dir: Path, status: str, reason: str | None, say: Callable[[str], None]
+) -> None:
+    """Tell of the end of a job while none of its runs is under way."""
+    with alerting(loaded, name, say) as alerts:
+        if alerts is not None:
+            alerts.on_end(status, reason, run_dir)
 
 
 def alert_notes(loaded: Loaded) -> Iterator[str]:

@@ -138,7 +138,7 @@ def await_lighthouse(
 
     Args:
         address: "": there is none.
-        is_job: whether the controller is a scheduler's job, which waits much longer.
+        is_job: whether the run is one of a job, which waits much longer.
     """
     timeout_s = JOB_PATIENCE_S if is_job else _PATIENCE_S
     deadline, reported = clock.monotonic() + timeout_s, ""

@@ -24,7 +24,7 @@ from elastic_train.config.length import STEPS
 from elastic_train.config.live import ConfigHistory
 from elastic_train.data.run_data import data_of
 from elastic_train.events import EventLog
-from elastic_train.orchestrator.control_socket import has_controller
+from elastic_train.orchestrator.control_socket import has_controller, other_host_of
 from elastic_train.orchestrator.job_lock import RENEW_S, LockHeld, job_lock
 from elastic_train.orchestrator.orphan_wait import await_orphans
 from elastic_train.orchestrator.resume_candidates import checkpoint_folder, resumed_run, start_of, whole_run
@@ -43,6 +43,10 @@ from elastic_train.run_state.lineage import owner_of, stored_settings
 from elastic_train.run_state.run_log import read_events_state
 from elastic_train.run_state.state import RunState
 from elastic_train.storage.store_path import Location, StorePath, location
+
+
+class BeingTrained(EnvironmentProblem):
+    """Another controller works on the job, or may do so."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -88,7 +92,7 @@ def take_job(
         on_lost: as for ``job_lock``.
 
     Raises:
-        EnvironmentProblem: another controller works on the job.
+        BeingTrained: another controller works on the job.
     """
     say = cache(say)
     with ExitStack() as stack:
@@ -98,15 +102,14 @@ def take_job(
                 break
             except LockHeld as holder:
                 if not is_scheduled:
-                    raise EnvironmentProblem(
+                    raise BeingTrained(
                         f"{run_dir} is being trained already, by {holder}: stop that first, or name another --run_dir"
                     ) from None
                 say(f"{run_dir} is still being trained by {holder}: waiting for its end")
                 _pause(RENEW_S)
         job_run = next_job_run(run_dir, resume, config.checkpoint.folder, is_scheduled=is_scheduled)
-        if isinstance(job_run.previous, Path) and has_controller(job_run.previous):
-            # It was started without --auto_resume, and so holds no lock.
-            raise EnvironmentProblem(f"{job_run.previous} is being trained already: stop that run first")
+        if isinstance(job_run.previous, Path):
+            _refuse_without_lock(job_run.previous, is_scheduled=is_scheduled)
         if not is_scheduled and holds_run(run_dir) and job_of(run_dir) is None:
             replace(job_run.job, earlier={}).write(run_dir)
         if (latest := job_run.previous or job_run.resume) is not None:
@@ -115,6 +118,19 @@ def take_job(
         if isinstance(job_run.finished, Path):
             _complete_log(job_run.finished, config)
         yield job_run
+
+
+def _refuse_without_lock(run_dir: Path, *, is_scheduled: bool) -> None:
+    """Raise BeingTrained for a live run that was started without --auto_resume, and so holds no lock."""
+    if has_controller(run_dir):
+        raise BeingTrained(f"{run_dir} is being trained already: stop that run first")
+    if is_scheduled or job_of(run_dir) is not None or not (host := other_host_of(run_dir)):
+        return
+    if read_events_state(run_dir, RunState).ended_t is None:
+        raise BeingTrained(
+            f"{run_dir} was started on {host} without --auto_resume, and may still be training: give this command "
+            f"there; or, if it has died, add --resume {run_dir} and name another --run_dir"
+        )
 
 
 def plan_job_run(config: RunConfig, run_dir: Path, resume: Location | None, *, is_scheduled: bool) -> JobRun:

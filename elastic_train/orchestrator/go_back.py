@@ -9,13 +9,14 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Iterator
+from itertools import pairwise
 
 from elastic_train.config import RunConfig
-from elastic_train.config.derived import global_step_tokens
 from elastic_train.config.mixture import training_sources
-from elastic_train.data.mixing import names_of, steps_by_source
+from elastic_train.data.mixing import names_of, tokens_to_come
 from elastic_train.data.skips import DataSkip
 from elastic_train.data.sources import reweighted
+from elastic_train.diloco.revision import Batches
 from elastic_train.events import Record
 from elastic_train.futures import from_storage
 from elastic_train.orchestrator.restart_policy import RequestRestore
@@ -61,6 +62,8 @@ class GoBack:
         """The step to which the run has gone back before."""
         self._skipped_steps = 0
         """How many steps' data it has skipped there."""
+        self._step_tokens = {0: self._tokens_of_next_step(0 if self._resumed is None else self._resumed.info.step)}
+        """That all replicas train in a step, by the step from which on. ``scale`` changes them."""
         if self._is_on:
             run.log.subscribe(self._on_event)
 
@@ -69,15 +72,16 @@ class GoBack:
         if not self._has_lasted():
             return None
         reason = f"the loss has stayed high until step {max(self._losses)}"
-        if await self.applies_to(SPIKE):
-            return RequestRestore(SPIKE, reason)
+        if await self.applies_to(request := RequestRestore(SPIKE, reason)):
+            return request
         self._run.log.emit("note", text=f"warning: {reason}, and there is no checkpoint from before: the run trains on")
         self._usual_loss = None
         return None
 
-    async def applies_to(self, cause: str) -> bool:
-        """Return whether a restore for that cause goes back before a bad stretch, and not to the newest checkpoint."""
-        if not self._is_on or cause not in (SPIKE, "non_finite"):
+    async def applies_to(self, request: RequestRestore) -> bool:
+        """Return whether that restore goes back before a bad stretch, and not to the newest checkpoint."""
+        # One sick GPU is no reason to discard what the others have learned.
+        if not self._is_on or request.cause not in (SPIKE, "non_finite") or request.is_of_one_replica:
             return False
         return await from_storage(_has_resumable, self._candidates())
 
@@ -93,12 +97,13 @@ class GoBack:
         # If the bad data goes on beyond the last skip, its end is unknown. Doubling finds it within the budget.
         steps = max(reached - first, before)
         self._proven_step, self._skipped_steps, self._high_until = first, before + steps, first
-        names, shares = [""], [float(steps)]
+        batches = self._batches(first, first + steps)
+        names, tokens = [""], [float(sum((last - start) * size for start, last, size in batches))]
         if run.data is not None:
             sources = reweighted(run.data.training, training_sources(config))
-            names, shares = names_of(config, sources), steps_by_source(sources, first, first + steps)
+            names, tokens = names_of(config, sources), tokens_to_come(sources, batches)
         seq_len = config.training.seq_len
-        samples = tuple(math.ceil(share * global_step_tokens(config) / seq_len) for share in shares)
+        samples = tuple(math.ceil(count / seq_len) for count in tokens)
         skip = DataSkip(tuple(await from_storage(samples_by_shard, checkpoint.path)), samples)
         run.log.emit(
             "run_went_back",
@@ -125,11 +130,28 @@ class GoBack:
     def _interval(self) -> int:
         return self._config.diloco.sync_every_at(max(self._losses, default=0))
 
+    def _tokens_of_next_step(self, step: int) -> int:
+        return next((batches.step_tokens for batches in self._run.changes.committed.batches_after(step)), 0)
+
+    def _batches(self, first: int, last: int) -> list[Batches]:
+        """Return the sizes that these steps had."""
+        stretches = [
+            Batches(max(start, first), min(end, last), self._step_tokens[start])
+            for start, end in pairwise([*self._step_tokens, last])
+        ]
+        return [batches for batches in stretches if batches.first < batches.last]
+
+    def _resize_from(self, step: int, tokens: int) -> None:
+        self._step_tokens = {start: size for start, size in self._step_tokens.items() if start < step} | {step: tokens}
+
     def _on_event(self, event: Record) -> None:
         match event["event"]:
+            case "run_changed":
+                self._resize_from(event["inner_step"], event["step_tokens"])
             case "loss_spiked" if self._usual_loss is None:
                 self._usual_loss, self._high_until = event.get("usual_loss"), event["inner_step"]
             case "run_restored" | "syncs_lost":
+                self._resize_from(event["inner_step"], self._tokens_of_next_step(event["inner_step"]))
                 self._losses = {step: loss for step, loss in self._losses.items() if step <= event["inner_step"]}
             case "sync_committed" if event.get("loss") is not None:
                 self._add_loss(event["inner_step"], event["loss"])

@@ -1,4 +1,4 @@
-"""Lets a controller that is a job wait out an outage of its scheduler or store, where a command would report it.
+"""Lets a job's controller wait out an outage of its scheduler or store, where a plain command would report it.
 
 Controllers restart during upgrades and drains, when a busy answer is likeliest. A failed job is not started again.
 """
@@ -27,16 +27,14 @@ def patiently(
     progress: Callable[[str], object],
     clock: Clock,
     *,
-    is_job: bool = True,
     sleep: Callable[[float], None] = runtime.sleep,  # noqa: TID251
 ) -> T:
     """Repeat a call while it fails from an outage. Raise any other error, and the last one when the time is up.
 
     Args:
         progress: gets the reason of the first failure.
-        is_job: False calls it only once.
     """
-    deadline, pause_s = clock.monotonic() + (JOB_PATIENCE_S if is_job else 0.0), _FIRST_PAUSE_S
+    deadline, pause_s = clock.monotonic() + JOB_PATIENCE_S, _FIRST_PAUSE_S
     while True:
         try:
             return call()

@@ -102,6 +102,8 @@ class RequestRestore:
     cause: str
     reason: str
     """One line for the user."""
+    is_of_one_replica: bool = False
+    """Whether one replica has kept failing, while others live."""
 
 
 @dataclass(frozen=True)
@@ -273,4 +275,5 @@ def _give_up(failure: Failure, reason: str, live: int, min_replicas: int) -> Dec
         failure.cause,
         f"replica {failure.slot} {reason} ({failure.error}), and without it only {live} of at least "
         f"{min_replicas} replicas would be left",
+        is_of_one_replica=live > 0,
     )

@@ -78,7 +78,7 @@ class Restorer:
     async def _restore(self, run_attempt: RunAttempt, request: RequestRestore, *, healthy_s: float) -> RunResult | None:
         """Begin the next run attempt from the newest checkpoint. Return the run's result if it ends instead."""
         run = self._run
-        run_attempt.is_abandoned = await self._go_back.applies_to(request.cause)
+        run_attempt.is_abandoned = await self._go_back.applies_to(request)
         await self._save_last_commit(run_attempt)
         saved_step = run_attempt.saved_step
         if await accept_written_end(run):

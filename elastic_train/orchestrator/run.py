@@ -91,7 +91,6 @@ def run(
     resume: Location | None,
     view: View,
     job: JobRecord | None = None,
-    is_scheduled: bool = False,
     code: bytes = b"",
     epochs: float | None = None,
     history: ConfigHistory | None = None,
@@ -104,7 +103,6 @@ def run(
         run_dir: the run's folder; None makes one below ``job.dump_folder``.
         resume: the run or checkpoint to resume; None starts from new parameters, or from those that the config names.
         job: the job that the run is part of.
-        is_scheduled: whether a scheduler has started the controller. No user is then there to try again.
         code: the user's modules, from the config's inspection.
         epochs: that the config's steps were counted from.
         history: what the run inherits of earlier changes, and which of its settings it has chosen.
@@ -121,9 +119,7 @@ def run(
         code_digest()
     notes = (*notes, *filter(None, [choose_temporary_folder()]))
     with serving_if_slow():
-        return _check_and_run(
-            config, notes, name, run_dir, resume, view, job, is_scheduled, code, epochs, history or ConfigHistory()
-        )
+        return _check_and_run(config, notes, name, run_dir, resume, view, job, code, epochs, history or ConfigHistory())
 
 
 def _check_and_run(
@@ -134,7 +130,6 @@ def _check_and_run(
     resume: Location | None,
     view: View,
     job: JobRecord | None,
-    is_scheduled: bool,
     code: bytes,
     epochs: float | None,
     history: ConfigHistory,
@@ -150,7 +145,9 @@ def _check_and_run(
     problems, address_notes = try_addresses(addressed)
     if problems:
         raise EnvironmentProblem("\n".join(problems))
-    address_notes += await_lighthouse(config.lighthouse.address, view.show_progress, SystemClock(), is_job=is_scheduled)
+    address_notes += await_lighthouse(
+        config.lighthouse.address, view.show_progress, SystemClock(), is_job=job is not None
+    )
     bypass_proxy(own_hosts(addressed))
     with treat_signals_as_ctrl_c(), ExitStack() as resources:
 

@@ -56,7 +56,6 @@ COMMANDS = {
     "many_replicas": "bench_replicas --replicas 4 --replicas 64 --kills 0",
     "data": "bench_data --scale 0.5",
     "store": "bench_store",
-    "slow_store": "bench_store --mb_per_s 20 --layers 4 --rounds 1",
     "simulator": "explore --seconds 60",
 }
 """What follows ``python -m scripts.`` for each name."""

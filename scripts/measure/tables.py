@@ -184,8 +184,9 @@ def _unattended(figures: Figures) -> str:
         f"the model had each of its {loop['samples']} samples once, and was exported once. No weight differed by more "
         f"than {loop['largest_difference']:g} from a run without kills. The command was given twice at once "
         f"{loop['refused']} times, and each time one of the two was refused.",
-        f"**Bad data** (`poison`) in steps {first} to {last} of {poison['steps']}. The clean run ends at a held-out loss "
-        f"of {poison['clean']['loss']:.2f}, and the poisoned one at {poison['poisoned']['ratio']:.3f} times that. The "
+        f"**Bad data** (`poison`) in steps {first} to {last} of {poison['steps']}. The clean run ends at a "
+        f"held-out loss of {poison['clean']['loss']:.2f}, and the poisoned one at "
+        f"{poison['poisoned']['ratio']:.3f} times that. The "
         f"run that goes back ends at {poison['go_back']['ratio']:.3f} times that, after {len(went_back)} returns that "
         f"skip {sum(steps for _, _, steps in went_back)} steps of data.",
     )
@@ -333,14 +334,9 @@ def _store(figures: Figures) -> str:
     def rates(of: Figures) -> str:
         return f"{of['parallel']:.0f} against {of['serial']:.0f} MB/s: {of['ratio']:.1f} times"
 
-    works = ("write", "verify", "load")
-    return table(
-        ("each connection", "file", *works),
-        [
-            (f"{store['mb_per_s']:.0f} MB/s", f"{store['bytes'] / 1e9:.1f} GB", *(rates(store[work]) for work in works))
-            for store in (figures["store"], figures["slow_store"])
-        ],
-    )
+    store, works = figures["store"], ("write", "verify", "load")
+    row = (f"{store['mb_per_s']:.0f} MB/s", f"{store['bytes'] / 1e9:.1f} GB", *(rates(store[work]) for work in works))
+    return table(("each connection", "file", *works), [row])
 
 
 def _start(figures: Figures) -> str:

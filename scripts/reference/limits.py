@@ -12,7 +12,7 @@ from elastic_train.data.files import text_json_and_csv, token_formats
 from elastic_train.data.host_cache import conversion_worker
 from elastic_train.lighthouse import gate, members, registry_link
 from elastic_train.net import bounded_json, http_client, http_connection, http_server
-from elastic_train.orchestrator import addresses, compile_store
+from elastic_train.orchestrator import addresses, compile_store, patience
 from elastic_train.orchestrator.scheduler import controller_link, worker_link
 from elastic_train.orchestrator.scheduler.kubernetes import api as kubernetes_api
 from elastic_train.orchestrator.scheduler.kubernetes import manifests
@@ -206,7 +206,7 @@ def _hosts() -> Rows:
         ("all compile caches of a run", size(compile_store.LIMIT_BYTES), "the least recently used go"),
         (
             "the wait for an external Lighthouse at the start",
-            f"{addresses._PATIENCE_S:g} s; {addresses._JOB_PATIENCE_S:g} s in a controller's job",
+            f"{addresses._PATIENCE_S:g} s; {patience.JOB_PATIENCE_S:g} s in a job",
             _REFUSED,
         ),
         (

@@ -62,7 +62,7 @@ class Runs(list[RunCall]):
 
     end = RunResult(status="succeeded")
 
-    def run(self, config, notes, *, name, run_dir, resume, view, job, is_scheduled, code, epochs, history):
+    def run(self, config, notes, *, name, run_dir, resume, view, job, code, epochs, history):
         self.append(RunCall(config, notes, run_dir, name, resume))
         return self.end
 

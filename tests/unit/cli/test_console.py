@@ -12,7 +12,7 @@ PROGRAM = """
 import sys, types
 from elastic_train.cli import main, train_commands
 
-def run(config, notes, *, name, run_dir, resume, view, job, is_scheduled, code, epochs, history):
+def run(config, notes, *, name, run_dir, resume, view, job, code, epochs, history):
     view.run_state.apply({"t": 0.0, "event": "run_started", "replicas": 1, "run_dir": str(run_dir)})
     view.say("\\u6a21\\u578b " * 5000)
     print("\\u6a21\\u578b")

@@ -11,11 +11,13 @@ from urllib.parse import unquote, urlparse
 
 import pytest
 
+from elastic_train.config import RunConfig, SchedulerConfig
 from elastic_train.data import hub
 from elastic_train.data.host_cache.preparation import prepare
-from elastic_train.data.run_data import RunData, to_json, with_listings
+from elastic_train.data.run_data import RunData, to_json
 from elastic_train.data.selection import EVERYTHING
 from elastic_train.data.sources import Source
+from elastic_train.orchestrator import run
 from tests.support.conversations import WITH_TOOLS, assistant, byte_tokenizer, call, user, write_rows
 
 REVISION = "a" * 40
@@ -99,7 +101,8 @@ def test_a_host_reads_what_the_controller_has_listed_without_a_request_to_the_ap
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
     monkeypatch.setenv("ELASTIC_TRAIN_CACHE", str(tmp_path / "controller"))
     data = RunData(training=(Source(kind="hub", name="org/texts", key=REVISION),))
-    listed = with_listings(data, print)
+    monkeypatch.setattr(run, "pin_data", lambda *_, **__: data)
+    listed, _ = run._prepare_data(RunConfig(scheduler=SchedulerConfig(kind="slurm")), None, print)
     assert (listed.without_files(), to_json(listed)) == (data, to_json(data))
 
     monkeypatch.setenv("ELASTIC_TRAIN_CACHE", str(tmp_path / "host"))

@@ -1,6 +1,8 @@
 """A skip leaves out exactly its samples, wherever a reader begins."""
 
 import json
+import threading
+from collections import deque
 
 import numpy as np
 import pytest
@@ -8,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elastic_train.config import ConfigError, DataLoaderConfig
+from elastic_train.data import loader, read_monitor
 from elastic_train.data.skips import SKIPS, DataSkip, skips_in, skips_of_shard
 from tests.support.loaders import commit, config_of, inputs_of, loaders_of, take, word_tokenizer, write_records
 
@@ -38,6 +41,26 @@ def test_the_others_come_once_and_in_order_also_after_a_restart(config, restart_
     assert inputs_of([*before, *take(joiner, 14 - restart_after)]) == inputs_of(expected)
     assert inputs_of(take(first.open_stand_in(0), 2)) == inputs_of(expected[restart_after:][:2])
     assert joiner.positions().samples == 14
+
+
+def test_a_long_skip_counts_as_a_wait_for_data_and_not_as_a_hang(config, monkeypatch):
+    class Monitor(read_monitor.ReadMonitor):
+        def wait_for_remote(self, source):
+            awaited.append(source)
+            noticed.set()
+            return super().wait_for_remote(source)
+
+    def slow_skip(samples, maxlen):
+        # With a thread that reads ahead, the rank must learn of the wait before that ends.
+        assert noticed.wait(30)
+        return deque(samples, maxlen)
+
+    awaited, noticed, (reader,) = [], threading.Event(), loaders_of(config)
+    monkeypatch.setattr(read_monitor, "_installed", Monitor())
+    monkeypatch.setattr(loader, "deque", slow_skip)
+    reader.skips = [DataSkip((0, 0), (6,))]
+    take(reader, 1)
+    assert awaited[0].endswith("to be read past the skipped part")
 
 
 def test_a_source_that_was_added_later_skips_nothing():

@@ -4,6 +4,7 @@ import json
 import threading
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 
 import pytest
 
@@ -168,15 +169,17 @@ def test_a_webhook_that_hangs_holds_up_neither_the_run_nor_the_command(tmp_path,
     said, file = [], tmp_path / "alerts.jsonl"
     with (
         webhook(None) as (url, _),
-        alerting(loaded_with(webhook=url, command=["tee", "-a", str(file)]), "x", said.append) as alerts,
+        alerting(
+            loaded_with(webhook=url, command=["tee", "-a", str(file)]), "x", said.append, Path("$(id) \x1b[2J")
+        ) as alerts,
     ):
-        alerts.on_lost_controller("$(id) \x1b[2J")
+        alerts.on_event(event(0, "run_started", replicas=2, run_dir="/runs/night-2"))
         alerts.on_end("succeeded", None)
         wait_until(lambda: file.exists() and file.read_text().count("\n") == 2)
         monkeypatch.setattr(alerts_module, "LAST_ALERTS_S", 0.0)
     lost, end = map(json.loads, file.read_text().splitlines())
     assert (lost["kind"], "$(id)" in lost["text"], "\x1b" in lost["text"]) == ("controller_lost", True, False)
-    assert lost["run_dir"] == "$(id) \x1b[2J"
+    assert lost["run_dir"] == end["run_dir"] == "/runs/night-2"
     assert (end["kind"], end["status"]) == ("end", "succeeded")
     assert "warning: alerts.webhook has not taken the last alerts in time" in said
 
@@ -184,7 +187,7 @@ def test_a_webhook_that_hangs_holds_up_neither_the_run_nor_the_command(tmp_path,
 def test_a_command_that_fails_is_reported_once():
     said = []
     with alerting(loaded_with(command=["sh", "-c", "echo no route; exit 3"]), "x", said.append) as alerts:
-        alerts.on_lost_controller("run")
+        alerts.on_end("interrupted", None)
         alerts.on_end("succeeded", None)
     assert said == ["warning: an alert was not delivered, as alerts.command has ended with exit code 3: no route"]
 
@@ -194,3 +197,11 @@ def test_hooks_that_cannot_work_are_warned_of_at_the_start():
     assert "begins with 'mail -s', and there is no such program" in command
     assert "set the variable HOOK" in hook
     assert list(alert_notes(loaded_with({"HOOK": "https://example.org/x"}, command=["cat"], webhook="$HOOK"))) == []
+
+
+def test_a_long_export_after_the_last_step_is_no_standstill():
+    watched = Watched(no_progress_s=10)
+    watched.alerts.on_event(event(1, "run_finished", status="succeeded", inner_step=100, outer_step=5))
+    watched.clock.advance(100)
+    watched.alerts.tick()
+    assert watched.sent == []

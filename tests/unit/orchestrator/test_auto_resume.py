@@ -14,7 +14,9 @@ from elastic_train.cli import train_commands
 from elastic_train.cli.model_commands import _run_and_step
 from elastic_train.config import CheckpointConfig, RunConfig, to_toml
 from elastic_train.config.live import ConfigHistory
+from elastic_train.events import read_all
 from elastic_train.observe.status import find_run, read_run_state
+from elastic_train.orchestrator import patience, store_runs
 from elastic_train.orchestrator.auto_resume import next_job_run
 from elastic_train.orchestrator.resume import claim_checkpoint_folder
 from elastic_train.orchestrator.resume_candidates import continuation_notes, record_continuation
@@ -23,6 +25,8 @@ from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
 from elastic_train.replica.checkpoint.storage import check, step_folders, step_in_name
 from elastic_train.replica.checkpoint.unfinished import staging_folder
 from elastic_train.run_state.job_record import earlier_checkpoint_folders
+from elastic_train.storage.store_client import StoreUnreachable
+from elastic_train.storage.store_path import StoreRefused
 
 FACTS = CheckpointInfo(step=20, outer_step=1, state_hash="a", full=True, origin={})
 
@@ -391,6 +395,51 @@ def test_a_second_command_is_refused_while_the_first_trains(command, capsys):
     assert command(during=give_again) == ("run", None)
     assert f"is being trained already, by process {os.getpid()} on " in capsys.readouterr().err
     assert command() == ("run-2", None)
+
+
+@pytest.mark.parametrize("auto", [False, True])
+def test_a_run_on_another_host_is_taken_over_only_if_it_holds_locks(command, capsys, auto):
+    command(saves=[10], auto=auto)
+    (command.run_dir / "controller.json").write_text(json.dumps({"pid": 1, "host": "node7", "socket": "none"}))
+    if not auto:
+        assert command(code=2) is None
+        assert "was started on node7 without --auto_resume" in capsys.readouterr().err
+        log(command.run_dir, {"event": "run_finished", "status": "interrupted", "seq": 1})
+    assert command() == ("run-2", "run")
+
+
+def test_a_job_waits_out_an_outage_and_calls_only_if_it_cannot_go_on(command, monkeypatch, tmp_path):
+    def require_store(*_, **__):
+        if errors:
+            raise errors.pop()
+        return []
+
+    def give_again():
+        with pytest.raises(SystemExit, match="2"):
+            cli.main(["run", str(command.config), "--run_dir", str(command.run_dir), "--auto_resume", *flags])
+
+    flags = ["--alerts.command", json.dumps(["tee", "-a", str(alerts := tmp_path / "alerts")])]
+    monkeypatch.setattr(store_runs, "require_store", require_store)
+    monkeypatch.setattr(patience, "_FIRST_PAUSE_S", 0.001)
+    errors = [StoreUnreachable("503")] * 3
+    assert command(*flags, during=give_again) == ("run", None)
+    assert not alerts.exists()
+
+    errors = [StoreRefused("403"), StoreUnreachable("503")]
+    assert command(*flags, code=2) is None
+    # Killed after its last checkpoint, and found finished twice.
+    command(*flags, saves=[40])
+    assert [command(*flags) for _ in range(2)] == [None, None]
+    assert [(alert["text"], alert["run_dir"]) for alert in read_all(alerts)] == [
+        ("the run has failed; 403", str(command.run_dir)),
+        ("the run has succeeded", str(command.run_dir)),
+    ]
+
+
+def test_a_mount_point_cannot_be_the_first_folder(command, capsys, monkeypatch):
+    monkeypatch.setattr(os.path, "ismount", lambda path: path == command.run_dir)
+    assert command(code=2) is None
+    assert f"such as {command.run_dir}/run" in capsys.readouterr().err
 
 
 def test_auto_resume_needs_a_folder(capsys):

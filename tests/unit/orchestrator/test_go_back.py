@@ -10,6 +10,7 @@ from elastic_train.config.derived import global_step_tokens
 from elastic_train.config.live import with_settings
 from elastic_train.orchestrator import go_back
 from elastic_train.orchestrator.go_back import SPIKE, GoBack
+from elastic_train.orchestrator.restart_policy import RequestRestore
 from elastic_train.orchestrator.run_attempt import RunAttempt, StartBarrier
 from elastic_train.replica.checkpoint.storage import check
 from tests.support.checkpoints import steps_in
@@ -19,6 +20,7 @@ from tests.support.paths import CONFIGS
 from tests.unit.orchestrator.test_auto_resume import FACTS, save
 
 CONFIG = with_settings(RunConfig(), {"recovery.on_spike": "go_back", "diloco.sync_every": 10, "training.steps": 1000})
+NOT_FINITE = RequestRestore("non_finite", "")
 
 
 class Losses:
@@ -64,6 +66,14 @@ def test_only_a_spike_that_lasts_sends_it_back_to_a_proven_checkpoint(tmp_path):
     assert sorted(steps_in(tmp_path / "checkpoint")) == [20, 90]
 
 
+def test_the_skip_counts_each_step_with_the_replicas_that_it_had(tmp_path):
+    losses = Losses(tmp_path, checkpoints=(10,))
+    losses.sync(3, 3, 3, 3)
+    losses.run.log.emit("run_changed", inner_step=40, step_tokens=global_step_tokens(CONFIG) // 2)
+    losses.sync(9, 8, 8, 8)
+    assert losses.go_back() == (10, 30 + 40 / 2)
+
+
 def test_bad_data_that_goes_on_doubles_the_skip_and_takes_it_no_further_back(tmp_path):
     losses = Losses(tmp_path, checkpoints=(10, 30))
     losses.sync(3, 3, 3, 3, 9, 8, 8, 8)
@@ -92,13 +102,14 @@ def test_the_checkpoint_of_a_resume_counts_if_its_loss_was_usual(tmp_path, last_
 def test_a_loss_that_is_not_finite_skips_the_steps_that_no_sync_has_taken(tmp_path):
     losses = Losses(tmp_path, checkpoints=(20, 40))
     losses.sync(3, 3, 3, 3)
-    assert [asyncio.run(losses.watch.applies_to(cause)) for cause in ("non_finite", "signal")] == [True, False]
+    requests = [NOT_FINITE, RequestRestore("signal", ""), replace(NOT_FINITE, is_of_one_replica=True)]
+    assert [asyncio.run(losses.watch.applies_to(request)) for request in requests] == [True, False, False]
     assert losses.go_back("non_finite", failed_step=50) == (20, 30)
 
 
 def test_it_must_be_told_to_and_needs_checkpoints(tmp_path):
     losses = Losses(tmp_path, checkpoints=(20,), config=RunConfig())
     assert not any(losses.sync(3, 3, 3, 3, 9, *[8] * 20))
-    assert not asyncio.run(losses.watch.applies_to("non_finite"))
+    assert not asyncio.run(losses.watch.applies_to(NOT_FINITE))
     with pytest.raises(ConfigError, match=r"set checkpoint\.enable = true"):
         load_config(CONFIGS / "llama3_tiny.toml", {"recovery.on_spike": "go_back"}, {})

@@ -142,7 +142,7 @@ def test_storage_that_does_not_answer_does_not_delay_the_end(tmp_path: Path, mon
     async def play() -> None:
         run_attempt = run.run_attempt
         if wait == "for orphans":
-            monkeypatch.setattr(Path, "read_bytes", away)
+            monkeypatch.setattr(Path, "iterdir", away)
             run_attempt.expect_orphans_until = 1.0
             task: asyncio.Future[Any] = asyncio.ensure_future(wait_for_orphan_writes(run, run_attempt))
         else:

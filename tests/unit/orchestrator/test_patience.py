@@ -17,7 +17,7 @@ def explained(cause, error=None):
     return error
 
 
-def outcome_after(errors, **options):
+def outcome_after(errors):
     clock, messages, left = ManualClock(), [], list(errors)
 
     def call():
@@ -26,7 +26,7 @@ def outcome_after(errors, **options):
         return "done"
 
     try:
-        outcome = patiently(call, messages.append, clock, sleep=clock.advance, **options)
+        outcome = patiently(call, messages.append, clock, sleep=clock.advance)
     except Exception as error:
         outcome = error
     return outcome, clock.monotonic(), messages
@@ -42,16 +42,15 @@ def test_an_outage_is_named_once_and_waited_out(kind):
 
 
 @pytest.mark.parametrize(
-    ("error", "is_job"),
+    "error",
     [
-        (explained(JobRefused("403")), True),
-        (StoreRefused("403"), True),
-        (explained(ssl.SSLCertVerificationError(), QueueUnreachable("no answer")), True),
-        (QueueUnreachable("429"), False),
+        explained(JobRefused("403")),
+        StoreRefused("403"),
+        explained(ssl.SSLCertVerificationError(), QueueUnreachable("no answer")),
     ],
 )
-def test_a_refusal_and_a_command_do_not_wait(error, is_job):
-    assert outcome_after([error], is_job=is_job) == (error, 0, [])
+def test_a_refusal_is_not_waited_out(error):
+    assert outcome_after([error]) == (error, 0, [])
 
 
 def test_an_outage_that_lasts_is_raised():

@@ -109,6 +109,7 @@ def test_restore_replaces_retirement_if_too_few_replicas_would_remain() -> None:
         "signal",
         "replica 0 used up its restarts and reallocations (SIGKILL), and without it only 2 of at least 3 "
         "replicas would be left",
+        is_of_one_replica=True,
     )
 
 

@@ -122,7 +122,7 @@ def test_the_imports_go_on_while_orphans_write(tmp_path: Path, monkeypatch: pyte
     view: Any = SimpleNamespace(show_progress=seen.append)
     with pytest.raises(EnvironmentProblem, match="no such run folder"):
         run._check_and_run(
-            RunConfig(), (), "run", tmp_path / "run", tmp_path / "none", view, None, False, b"", None, ConfigHistory()
+            RunConfig(), (), "run", tmp_path / "run", tmp_path / "none", view, None, b"", None, ConfigHistory()
         )
     assert seen == ["waiting", "imports", "still waiting"]
     assert not (tmp_path / "run").exists()

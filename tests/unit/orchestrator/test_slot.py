@@ -11,6 +11,7 @@ from elastic_train.config import RunConfig
 from elastic_train.data.run_data import RunData
 from elastic_train.data.sources import Source
 from elastic_train.diloco.schedule import OuterSchedule
+from elastic_train.event_types import CHECKPOINT_WAIT
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.lighthouse.members import Holdings
 from elastic_train.orchestrator import last_state
@@ -21,7 +22,7 @@ from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
 from elastic_train.replica.health.failure import ProcessEnd, ReplicaFailure
 from elastic_train.replica.incarnation import GaveUp, SaveResult, TrainResult
 from tests.support.scene import END_S, KILLED, SlotScene, play
-from tests.support.waiting import until
+from tests.support.waiting import let_tasks_run, until
 
 CONFIG = RunConfig()
 PERIODIC = dataclasses.replace(CONFIG, checkpoint=dataclasses.replace(CONFIG.checkpoint, enable=True))
@@ -598,5 +599,28 @@ def test_failure_is_logged_with_its_hosts_time_even_if_the_wait_for_earlier_even
         await asyncio.wait([logging])
 
         assert [(event["t"], event["cause"]) for event in scene.events("failure_detected")] == [(123.5, "signal")]
+
+    play(scenario)
+
+
+def test_the_start_has_no_timeout_while_a_replica_loads_from_a_store(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        scene, loaded = SlotScene(tmp_path), asyncio.Event()
+        barrier = scene.run.run_attempt.barrier
+
+        async def start(incarnation: object) -> None:
+            scene.actors.emit("wait_started", what=f"{CHECKPOINT_WAIT}s3://bucket/step-5")
+            await loaded.wait()
+
+        scene.actors.start = start
+        running = asyncio.ensure_future(scene.slot.run())
+        await until(lambda: scene.actors.events)
+        await scene.slot.merge_events()
+        opening = asyncio.ensure_future(barrier.open_when_ready(0.0, min_slots=1))
+        await let_tasks_run()
+        assert not opening.done()
+        loaded.set()
+        assert await opening == {0}
+        running.cancel()
 
     play(scenario)

@@ -13,7 +13,9 @@ import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 
+from elastic_train.config import CheckpointConfig, RunConfig
 from elastic_train.data import read_monitor
+from elastic_train.orchestrator.store_runs import require_store
 from elastic_train.replica.checkpoint import tensor_files
 from elastic_train.replica.checkpoint.content import fill
 from elastic_train.replica.checkpoint.manifest_file import measure
@@ -23,6 +25,7 @@ from elastic_train.storage import store_client, store_path, store_transfer
 from elastic_train.storage.store_client import StoreRefused, StoreUnreachable
 from elastic_train.storage.store_path import StorePath
 from elastic_train.storage.store_transfer import WHOLE, Download, S3Upload
+from elastic_train.tools.doctor.paths import judge_store, warning
 from scripts.testbed.mock_s3 import MockS3, Refusal
 
 PIECE, IN_FLIGHT = 1 << 14, 3
@@ -272,3 +275,11 @@ def test_a_request_that_gets_no_answer_ends_as_an_outage(server, scheme, limit, 
                 StorePath(scheme, "bucket/key").write_bytes(b"x")
         finally:
             store_client.renew_clients()
+
+
+def test_the_doctor_and_the_start_say_what_a_store_lacks(store):
+    store.on_request = refusing("begin", Refusal(501, "NotImplemented"))
+    config = RunConfig(checkpoint=CheckpointConfig(enable=True, folder=str(FOLDER)))
+
+    (note,) = require_store(config, writes=True)
+    assert warning(note) in list(judge_store(config))
