@@ -90,8 +90,8 @@ class Alerts:
             if name == "sync_committed":
                 self._on_progress(event)
             elif name == "run_started" and self._lost_run is not None:
-                text = f"the controller of {self._lost_run} has died, and another takes over"
-                self._send(self._alert("controller_lost", text))
+                takeover = f"the controller of {self._lost_run} has died, and another takes over"
+                self._send(self._alert("controller_lost", takeover))
             elif name == "note":
                 self._last_note = event["text"]
             elif (kind := _KINDS.get(name)) is not None and (text := self._text_of(event)) is not None:
