@@ -5,10 +5,12 @@ It runs below a helper process. So it ends with its caller however that ends, an
 
 from __future__ import annotations
 
+import shutil
 import signal
 import subprocess
 from collections.abc import Mapping, Sequence
 
+from elastic_train.config.errors import WARNING
 from elastic_train.helper_process import Helper, Parent
 
 _LONGEST_OUTPUT = 300
@@ -46,6 +48,13 @@ class SiteCommand:
         self._helper.close()
         if failure:
             raise CommandFailed(f"{failure}: {self._last_line}" if self._last_line else failure)
+
+
+def missing_program_notes(key: str, words: Sequence[str]) -> list[str]:
+    """Return a warning if this machine lacks the program of that key's command."""
+    if not words or shutil.which(words[0]):
+        return []
+    return [f"{WARNING}{key} begins with {words[0]!r}, and there is no such program here"]
 
 
 def execute(parent: Parent, words: Sequence[str], standard_input: bytes, timeout_s: float) -> str:

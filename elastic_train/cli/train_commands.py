@@ -243,7 +243,7 @@ def _yield_to_other_controller() -> None:
 
 
 def _report_finished(run: Location, *, is_scheduled: bool) -> int:
-    how_to_repeat = "change job.description" if is_scheduled else "name another --run_dir"
+    how_to_repeat = "change job.description" if is_scheduled else "name another --run_dir, or raise training.steps"
     click.echo(f"{run} has trained this config to its last step: to train it again, {how_to_repeat}")
     if isinstance(run, Path):
         caller.report(run_dir=str(run), status="succeeded")
@@ -456,7 +456,7 @@ def _train(
     is_scheduled: bool = False,
     lost_run: Path | None = None,
 ) -> int:
-    from elastic_train.observe.alerts import alert_notes, alerting
+    from elastic_train.observe.alerts import alerting
     from elastic_train.observe.summary import summary_lines
     from elastic_train.observe.terminal import printable
     from elastic_train.orchestrator.run import run
@@ -469,7 +469,7 @@ def _train(
         try:
             end = run(
                 loaded.config,
-                (*loaded.notes, *alert_notes(loaded)),
+                (*loaded.notes, *_site_notes(loaded)),
                 name=name,
                 run_dir=run_dir,
                 resume=resume,
@@ -501,6 +501,16 @@ def _train(
     return end.exit_code
 
 
+def _site_notes(loaded: Loaded) -> Iterator[str]:
+    """Yield what this machine lacks for the config's hooks and health check."""
+    from elastic_train.observe.alerts import alert_notes
+    from elastic_train.site_command import missing_program_notes
+
+    yield from alert_notes(loaded)
+    if loaded.config.scheduler.is_on_this_machine:
+        yield from missing_program_notes("recovery.health_check", loaded.config.recovery.health_check)
+
+
 def _write_hf(folder: Path) -> list[str]:
     """Export the final model and return a summary. A failure does not fail the run, whose checkpoint is written."""
     try:
@@ -529,14 +539,13 @@ def _view(config: RunConfig, *, verbose: bool) -> LiveView:
 
 def _show_plan(loaded: Loaded, run_dir: Path | None, resume: Location | None, samples: int | None) -> int:
     from elastic_train.data.run_data import pin_data
-    from elastic_train.observe.alerts import alert_notes
     from elastic_train.observe.terminal import printable
     from elastic_train.orchestrator.store_runs import credentials_note
     from elastic_train.tools.planning.job_requests import requests_of
     from elastic_train.tools.planning.plan import device_notes, machine_notes, plan_lines, suits_this_cpu, torch_notes
 
     config, resumed_data, data_notes = _rehearse_start(loaded.config, run_dir, resume)
-    notes = [*loaded.notes, *data_notes, *alert_notes(loaded), *machine_notes(config), *torch_notes(config)]
+    notes = [*loaded.notes, *data_notes, *_site_notes(loaded), *machine_notes(config), *torch_notes(config)]
     on_cpu = suits_this_cpu(config)
     notes += device_notes(config, on_cpu=on_cpu)
     notes += filter(None, [credentials_note(config)])

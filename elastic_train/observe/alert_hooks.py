@@ -11,6 +11,7 @@ import urllib.request
 from collections.abc import Callable, Sequence
 from http import HTTPStatus
 from http.client import HTTPException
+from pathlib import PurePath
 from urllib.error import HTTPError, URLError
 
 from tenacity import RetryCallState, Retrying, retry_if_exception, stop_after_attempt
@@ -41,12 +42,14 @@ class Hook:
         self._key = key
         self._deliver = deliver
         self._say = say
+        self._last_text = ""
         self._waiting = queue.SimpleQueue[Record | None]()
         self._thread = threading.Thread(target=self._deliver_all, name=key, daemon=True)
         self._thread.start()
 
     def send(self, alert: Record) -> None:
         if self._waiting.qsize() < _MOST_WAITING:
+            self._last_text = alert["text"]
             self._waiting.put(alert)
 
     def close(self, within_s: float) -> None:
@@ -54,7 +57,7 @@ class Hook:
         self._waiting.put(None)
         self._thread.join(within_s)
         if self._thread.is_alive():
-            self._say(f"warning: {self._key} has not taken the last alerts in time")
+            self._say(f"warning: {self._key} has not taken the last alerts in time, such as: {self._last_text}")
 
     def _deliver_all(self) -> None:
         is_failing = False
@@ -81,7 +84,7 @@ def run_command(words: Sequence[str], alert: Record) -> None:
 def post(url: str, alert: Record) -> None:
     """Post an alert as a message of Slack, with the whole alert beside it for other receivers."""
     # Slack takes <!channel> and <url|words> for mentions and links, even without formatting.
-    text = html.escape(f"{alert['run']}: {alert['text']}", quote=False)
+    text = html.escape(f"{PurePath(alert['run_dir']).name or alert['run']}: {alert['text']}", quote=False)
     body = json.dumps({"text": text, "mrkdwn": False, "alert": to_json_value(alert)}).encode()
     request = urllib.request.Request(url, body, {"Content-Type": "application/json", "User-Agent": "elastic_train"})
     retrying = Retrying(
@@ -94,7 +97,7 @@ def post(url: str, alert: Record) -> None:
         raise NotDelivered(f"has answered with status {error.code}") from None
     except (OSError, HTTPException, ValueError) as error:
         cause = error.reason if isinstance(error, URLError) else error
-        raise NotDelivered(f"cannot be reached ({getattr(cause, 'strerror', None) or type(cause).__name__})") from None
+        raise NotDelivered(f"does not answer ({getattr(cause, 'strerror', None) or type(cause).__name__})") from None
 
 
 class _NoRedirects(urllib.request.HTTPRedirectHandler):

@@ -6,7 +6,6 @@ so a night of failures makes four messages an hour.
 
 from __future__ import annotations
 
-import shutil
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -17,7 +16,6 @@ from pathlib import Path
 
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.config import Loaded
-from elastic_train.config.errors import WARNING
 from elastic_train.config.webhook import missing_url_note
 from elastic_train.events import Record
 from elastic_train.observe import headline, messages
@@ -25,6 +23,7 @@ from elastic_train.observe.alert_hooks import Hook, post, run_command
 from elastic_train.observe.terminal import printable
 from elastic_train.run_state.records import is_drain
 from elastic_train.run_state.state import RunState
+from elastic_train.site_command import missing_program_notes
 
 REPEATS_S = 900.0
 LAST_ALERTS_S = 20.0
@@ -159,7 +158,8 @@ class Alerts:
         if repeats.count > 1:
             worst = [f"{count} on {host}" for host, count in repeats.hosts.most_common(_HOSTS_NAMED)]
             where = f" ({', '.join(worst)})" if worst and set(repeats.hosts) != {"localhost"} else ""
-            text = f"{repeats.count} more in {messages.seconds(now - repeats.since)}{where}; the last: {text}"
+            span = messages.seconds(now - repeats.since)
+            text = f"{repeats.count} more of this kind in {span}{where}; the last: {text}"
         self._repeats[kind] = _Repeats(now)
         self._send(repeats.last | {"text": printable(text), "count": repeats.count})
 
@@ -216,8 +216,7 @@ def alert_of_end(
 def alert_notes(loaded: Loaded) -> Iterator[str]:
     """Yield what would keep a run on this machine from calling. It trains all the same."""
     settings = loaded.config.alerts
-    if settings.command and shutil.which(settings.command[0]) is None:
-        yield f"{WARNING}alerts.command begins with {settings.command[0]!r}, and there is no such program here"
+    yield from missing_program_notes("alerts.command", settings.command)
     if settings.webhook and not loaded.webhook:
         yield missing_url_note(loaded.config)
 

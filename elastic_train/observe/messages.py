@@ -37,7 +37,7 @@ _CAUSES: Mapping[str, str] = {
     "heartbeat_lost": "no heartbeat",
     "host_lost": "the host is gone",
     "preempted": "its host is being reclaimed",
-    "unhealthy": "its host failed the health check",
+    "unhealthy": "its host failed recovery.health_check",
     "start_timeout": "not started in time",
     "heal_failed": "no other replica sent it the state",
     "diverged": "parameters differ from the others'",
@@ -476,7 +476,8 @@ def _failure_detected(event: Record, run_state: RunState) -> str | None:
     recovery = run_state.recovery(event["replica"], event.get("incarnation", 0) + 1)
     if recovery is None:
         return f"replica {event['replica']} failed: {cause(event['cause'])}"
-    noticed = "" if recovery.t_fault is None else f", noticed after {seconds(event['t'] - recovery.t_fault)}"
+    t_fault = None if recovery.cause == "unhealthy" else recovery.t_fault
+    noticed = "" if t_fault is None else f", noticed after {seconds(event['t'] - t_fault)}"
     stacks = f"; stack traces: {recovery.stacks}" if recovery.stacks else ""
     return failure_message(recovery) + noticed + stacks
 

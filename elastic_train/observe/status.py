@@ -279,5 +279,5 @@ def controller_line(controller: Controller | None) -> str:
         return f"controller: pid {controller.pid}" + ("" if controller.alive else printable(f" on {controller.host}"))
     return (
         f"the controller (process {controller.pid}) is gone: the run ended without a result; "
-        "`run --resume` goes on from what its replicas have written"
+        "`run --resume` or `--auto_resume` goes on from what its replicas have written"
     )

@@ -315,7 +315,7 @@ def resume_notes(
     pruned_folders = {folder.resolve() for folder in pruned}
     return [
         f"the run goes on from {checkpoint.path} (step {checkpoint.info.step} of {config.training.steps})",
-        *([] if names_checkpoint(config, resume) else continuation_notes(checkpoint)),
+        *([] if names_checkpoint(config, resume) else continuation_notes(checkpoint, resumes=True)),
         *_averaging_notes(config, checkpoint),
         *_interval_notes(config, checkpoint),
         *_schedule_notes(config, checkpoint),

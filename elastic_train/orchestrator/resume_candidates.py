@@ -22,6 +22,7 @@ from elastic_train.replica.checkpoint.storage import (
     Checkpoint,
     StepFolder,
     checkpoints_in,
+    is_resumable,
     step_folders,
     step_in_name,
     step_of,
@@ -154,8 +155,8 @@ def record_continuation(checkpoint: Location, run_dir: Path) -> None:
             file.write(f"{json.dumps(str(run_dir))}\n")
 
 
-def continuation_notes(checkpoint: Checkpoint) -> list[str]:
-    """Return a note if a run that went on from this checkpoint's run has got further."""
+def continuation_notes(checkpoint: Checkpoint, *, resumes: bool = False) -> list[str]:
+    """Return a note if a run that went on from this checkpoint's run has got further. A resume cannot use weights."""
     if (run := run_beside(checkpoint.path)) is None:
         return []
     steps: dict[Path, int] = {}
@@ -165,7 +166,8 @@ def continuation_notes(checkpoint: Checkpoint) -> list[str]:
             waiting.append(later)
             steps[later] = 0
             with contextlib.suppress(OSError, StoreRefused):
-                steps[later] = max((step for step, _ in checkpoints_in(checkpoint_folder(later, ""))), default=0)
+                found = checkpoints_in(checkpoint_folder(later, ""))
+                steps[later] = next((step for step, path in found if not resumes or is_resumable(path)), 0)
     furthest = max(steps, key=steps.__getitem__, default=None)
     if furthest is None or steps[furthest] <= checkpoint.info.step:
         return []

@@ -189,6 +189,11 @@ def test_resume_flag_is_passed_as_an_absolute_path(call, config, runs):
     assert runs[0].resume == Path("some/folder").resolve()
 
 
+def test_a_health_check_that_this_machine_lacks_is_warned_of(call, runs, config):
+    call("run", config, "--recovery.health_check", '["no-such-check"]')
+    assert any("recovery.health_check begins with 'no-such-check'" in note for note in runs[0].notes)
+
+
 def test_notes_reach_the_run(call, config, runs, monkeypatch):
     monkeypatch.setenv("TORCHFT_TIMEOUT_SEC", "30")
     call("run", config)

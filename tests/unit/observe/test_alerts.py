@@ -20,7 +20,7 @@ from tests.support.waiting import wait_until
 from tests.support.walkthrough import event
 
 SECRET = "/services/T0/B0/s3cr3t"
-ALERT = {"run": "a&b", "text": "<!channel> *bold* <http://x|y>", "t": 1.0}
+ALERT = {"run": "mine", "run_dir": "/runs/a&b", "text": "<!channel> *bold* <http://x|y>", "t": 1.0}
 COMMIT = {"outer_step": 1, "inner_step": 20, "participants": [0], "tokens": 5}
 
 
@@ -88,7 +88,7 @@ def test_repeats_are_summed_up_and_none_is_lost_at_the_end():
         watched.fail(incarnation, host)
     assert watched.after(REPEATS_S - 1) == []
     last = "replica 0 on n2 failed at step 7: killed by SIGKILL"
-    assert watched.after(1) == [("failure", f"3 more in 15 min 00 s (2 on n2, 1 on n1); the last: {last}")]
+    assert watched.after(1) == [("failure", f"3 more of this kind in 15 min 00 s (2 on n2, 1 on n1); the last: {last}")]
     assert watched.after(REPEATS_S) == []
 
     watched.fail(4, "n2")
@@ -181,7 +181,7 @@ def test_a_webhook_that_hangs_holds_up_neither_the_run_nor_the_command(tmp_path,
     assert (lost["kind"], "$(id)" in lost["text"], "\x1b" in lost["text"]) == ("controller_lost", True, False)
     assert lost["run_dir"] == end["run_dir"] == "/runs/night-2"
     assert (end["kind"], end["status"]) == ("end", "succeeded")
-    assert "warning: alerts.webhook has not taken the last alerts in time" in said
+    assert "warning: alerts.webhook has not taken the last alerts in time, such as: the run has succeeded" in said
 
 
 def test_a_command_that_fails_is_reported_once():

@@ -469,6 +469,9 @@ def test_a_checkpoint_names_the_continuation_that_has_got_furthest(tmp_path):
 
     assert f"was continued in {tmp_path / 'third'}, which has step 40" in note
     assert continuation_notes(check(last)) == []
+    save(tmp_path / "third", replace(FACTS, step=50, full=False))
+    assert "has step 50" in continuation_notes(first)[0]
+    assert continuation_notes(first, resumes=True) == [note]
     shutil.rmtree(tmp_path / "second")
     save(create_run(tmp_path / "second"), replace(FACTS, step=90))
     assert continuation_notes(first) == []
