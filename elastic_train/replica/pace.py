@@ -37,6 +37,7 @@ class Pace:
     """The steps of one rank since the last ``take``."""
 
     def __init__(self, device: torch.device) -> None:
+        self._device_type = device.type
         self._is_on_host = device.type == "cpu"
         self._steps = deque[_Span](maxlen=_MOST_SPANS)
         self._alone = deque[_Span](maxlen=_MOST_SPANS)
@@ -46,7 +47,7 @@ class Pace:
         """Return the moment at which the device will have done all that it was given so far."""
         if self._is_on_host:
             return runtime.monotonic()
-        event = torch.cuda.Event(enable_timing=True)  # type: ignore[no-untyped-call]
+        event = torch.Event(self._device_type, enable_timing=True)
         event.record()
         return event
 

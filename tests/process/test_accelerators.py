@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from elastic_train.config import load_config
+from elastic_train.events import read_all
 from elastic_train.process_setup import rank_log_path
 from scripts.testbed.launched_run import LaunchedRun, config_path
 from scripts.testbed.simulated_device.machine import SimulatedMachine
@@ -144,6 +145,7 @@ def test_a_replica_returns_from_a_kill(launch: Launch, simulated: Simulated, cas
     check_the_end(run, failures=1)
     assert [heal["replica"] for heal in named(run, "heal_finished")] == [1]
     assert not [fence for fence in named(run, "fenced") if fence["cause"] == "diverged"]
+    assert any(record.get("step_tps") for record in read_all(run.run_dir / "metrics.jsonl"))
     if settings.get("diloco.engine") != "torchft":
         assert "takes the group that was prepared" in rank_log_path(run.run_dir, 1, 0).read_text()
 

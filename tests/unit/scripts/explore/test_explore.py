@@ -25,9 +25,9 @@ def explore(*flags, **environment):
 
 
 def interrupted_search():
-    def step_s(world):
+    def step_s(world, usual_step_s=World.step_s):
         signal.raise_signal(signal.SIGINT)
-        return 0.05
+        return usual_step_s(world)
 
     with patch.object(World, "step_s", step_s):
         return search(0, schedules=100, seconds=None, jobs=1, failures=1)
