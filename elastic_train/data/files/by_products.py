@@ -95,8 +95,9 @@ _TOOLS = (
     _Tool(
         _OUTPUT,
         (r"config\.toml", r"events\.jsonl|MANIFEST\.json", r"(data|controller)\.json|metrics\.jsonl"),
-        r"config\.toml|code\.zip|(data|dashboard|lighthouse|controller|job|wandb|MANIFEST)\.json|(events|metrics)\.jsonl"
-        r"|(tokenizer|checkpoint|hf|report|logs|stacks|segments|tb|wandb|samples|\w+_traces|memory_snapshot"
+        r"config\.toml|code\.zip|(data|dashboard|lighthouse|controller|job|wandb|MANIFEST)\.json"
+        r"|(events|metrics|continuations)\.jsonl"
+        r"|(tokenizer|checkpoint|hf|report|logs|lock|stacks|segments|tb|wandb|samples|\w+_traces|memory_snapshot"
         r"|(compile_)?cache)/.*",
     ),
     _Tool(
