@@ -88,6 +88,11 @@ SCENES = {
         Scene({PENDING: "1x15 0x30", 'replica_state{replica="0",state="RUNNING"}': "0x15 1x30"}, 35, False),
         Scene({PENDING: "1x90"}, 35, False, ENDED),
     ],
+    "ReplicaSlow": [
+        Scene({"slowdowns_total": "0x10 1x80"}, 20, True),
+        Scene({"slowdowns_total": "0x10 1x80"}, 80, False),
+        Scene({"slowdowns_total": "0x10 1x80"}, 20, False, ENDED),
+    ],
     "ReplicaRetired": [
         Scene({'replica_retired{replica="0"}': "0 1"}, 1, True),
         Scene({'replica_retired{replica="0"}': "0 0"}, 1, False),
