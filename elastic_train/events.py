@@ -369,7 +369,7 @@ _NAMES_BY_CHECK: Mapping[Check, str] = {
     _is_slot: "replica lost_with",
     _list_of(_is_slot): "participants donors rank_donors peers late leaving",
     lambda value: _integer(1, REPLICA_LIMIT)(value) or _list_of(_is_slot)(value): "replicas",
-    lambda value: isinstance(value, bool): "standby out_of_memory resumable cached ok",
+    lambda value: isinstance(value, bool): "standby out_of_memory resumable cached ok goes_back",
     _is_text: "event name run_dir text address cause signal error path request kind status from to traceback stacks "
     "host record what reason level outcome source point spec config_digest anchor_hash state_hash checkpoint "
     "model data weights held_out_data held_out_key mixture archive device version hardware than",
