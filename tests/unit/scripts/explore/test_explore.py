@@ -36,10 +36,10 @@ def interrupted_search():
 @pytest.mark.parametrize(
     "seeds",
     [
-        pytest.param(SEEDS_OF_CI[:100], marks=pytest.mark.timeout(900)),
+        pytest.param(SEEDS_OF_CI[:250], marks=pytest.mark.timeout(900)),
         # CI plays these at the lowest priority, beside its other tests.
-        pytest.param(SEEDS_OF_CI[100:900], marks=SLOW),
-        pytest.param(SEEDS_OF_CI[900:1500], marks=[*SLOW, pytest.mark.extended]),
+        pytest.param(SEEDS_OF_CI[250:1000], marks=SLOW),
+        pytest.param(SEEDS_OF_CI[1000:1500], marks=[*SLOW, pytest.mark.extended]),
         pytest.param(SEEDS_OF_CI[1500:], marks=[*SLOW, pytest.mark.extended]),
     ],
     ids=str,
