@@ -143,10 +143,11 @@ def soak(
     commits_lost          outer steps that these gave up
     left_out              kinds of faults that are not possible here, and why
     retired               replicas that were given up
+    false_alarms          how often a replica was called slow, without faults and with them; no fault slows one down
     controller            file descriptors and resident MiB of the controller that lived longest, early and late
 
-    Exit code 0: the run went on to the end, without a full restart, every invariant held and nothing is left; 1: not
-    so; 2: wrong use; 130: interrupted.
+    Exit code 0: the run went on to the end, without a full restart or a false alarm, every invariant held and nothing
+    is left; 1: not so; 2: wrong use; 130: interrupted.
     """
     folder = out or Path("outputs") / time.strftime("soak-%Y%m%d-%H%M%S")
     if folder.exists():
@@ -163,11 +164,13 @@ def soak(
     faults = draw_faults(seed, mtbf_s=mtbf_s, replicas=target.replicas, ranks=target.ranks, hosts=target.has_hosts)
     # The reference run has the same file system.
     with run_storage(folder, stalls=bool(shares[STALL])) as storage:
-        calm = _run_calm(target, storage, 60 * calm_minutes)
+        calm, calm_alarms = _run_calm(target, storage, 60 * calm_minutes)
         figures = _run_struck(
             target, storage, timetable(faults, seed, mtbf_s=mtbf_s, shares=shares), 60 * minutes, stall_s
         )
     figures |= {
+        "false_alarms": len(calm_alarms) + figures["false_alarms"],
+        "failed": [*(f"without faults, {alarm}" for alarm in calm_alarms), *figures["failed"]],
         "tokens_a_minute_calm": round(calm.per_minute),
         "efficiency": round(figures["tokens_a_minute"] / calm.per_minute, 4) if calm.tokens else None,
         "minutes": minutes,
@@ -197,14 +200,23 @@ def _target(config: str, flags: Sequence[str]) -> Target:
     return target
 
 
-def _run_calm(target: Target, storage: RunStorage, span_s: float) -> Goodput:
+def _run_calm(target: Target, storage: RunStorage, span_s: float) -> tuple[Goodput, list[str]]:
     with Lives(target.config, storage, "calm", target.flags) as lives:
         run = lives.present.run
         run.wait_for_event("first_step", _START_S)
         if not _sleep_until(time.monotonic() + span_s, lives):
             raise ConfigError(f"the run without faults ended by itself: {run.tail(1)}")
         _terminate(run, _END_S)
-    return goodput_of_whole_intervals(lives.logs()[0], span_s)
+    (log,) = lives.logs()
+    return goodput_of_whole_intervals(log, span_s), _false_alarms(log)
+
+
+def _false_alarms(events: Iterable[Record]) -> list[str]:
+    return [
+        f"replica {event['replica']} was called slow at step {event['step']}"
+        for event in events
+        if event["event"] == "replica_slow"
+    ]
 
 
 def _run_struck(
@@ -282,7 +294,7 @@ def _judge(lives: Lives, target: Target, span_s: float, failed: list[str], leaks
         "I5": list(leaks),
         "I8": [text for run_state in run_states for text in _check_buckets(run_state)],
     }
-    restarts = list(full_restarts(logs))
+    restarts, alarms = list(full_restarts(logs)), _false_alarms(events)
     resumed_s = [resume_phases(t, log).get("first step") for t, log in zip(lives.kills, logs[1:], strict=True)]
     return {
         "tokens_a_minute": round(goodput(events, span_s).per_minute),
@@ -294,12 +306,14 @@ def _judge(lives: Lives, target: Target, span_s: float, failed: list[str], leaks
         "full_restarts": len(restarts),
         "commits_lost": sum(last - step for last, step in restarts),
         "retired": retired,
+        "false_alarms": len(alarms),
         "invariants": {name: not texts for name, texts in sorted(broken.items())},
         "failed": [
             *failed,
             *(f"{name}: {text}" for name, texts in broken.items() for text in texts),
             *(f"all replicas went back to outer step {step}" for _, step in restarts),
             *(f"replica {replica} was given up: {cause}" for replica, cause in retired.items()),
+            *alarms,
         ],
     }
 

@@ -164,7 +164,8 @@ def _faults(figures: Figures) -> str:
         f"**Faults of all kinds** (`soak`). In {soak['minutes']:g} minutes a run met {sum(soak['faults'].values())} "
         f"faults, such as crashes and hangs (kills of the controller: {soak['faults'].get('controller', 0)}; stalls of "
         f"the disk: {soak['faults'].get('stall', 0)}). It had to undo {soak['commits_lost']} syncs, and kept "
-        f"{soak['efficiency']:.0%} of the throughput of a run without faults. To suit so many faults, it had "
+        f"{soak['efficiency']:.0%} of the throughput of a run without faults. The two runs called a replica slow "
+        f"{soak['false_alarms']} times. To suit so many faults, they had "
         "shorter timeouts and more restarts than by default, and `diloco.grace_s` was set.",
         "**A straggler** (`straggler`). One of four replicas is five times slower than the others, whose steps take "
         f"{straggler['step_s']:g} s. If every sync waits for it, they keep {speed['slow_without_grace']:.0%} of their "

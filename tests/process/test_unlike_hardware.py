@@ -1,9 +1,11 @@
-"""One run of two unlike CPUs and the simulated device."""
+"""Runs of two unlike CPUs and the simulated device."""
 
 import json
+from statistics import median
 
 import pytest
 
+from elastic_train.orchestrator.stragglers import SLOWER, WINDOW_S
 from tests.support.event_logs import check_invariants, named
 from tests.support.whole_runs import as_flags
 
@@ -48,3 +50,23 @@ def test_unlike_replicas_commit_the_same_anchors_and_heal_each_other(launch, sim
     assert all(commit["participants"] == [0, 1, 2] for commit in commits)
     heals = [(heal["rank_donors"][0], heal["replica"]) for heal in named(run, "heal_finished")]
     assert {donor for donor, _ in heals} == {joiner for _, joiner in heals} == {0, 1, 2}
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+def test_slower_hardware_is_no_slow_replica(launch, simulated):
+    # The fault makes the lesser CPU slower from its start, by more than the load of a test machine varies.
+    flags = ("--faults.at", '["1.0@1:slow"]', "--debug.min_step_s", "0.3", "--diloco.sync_every", "2")
+    run = launch(
+        "llama3_tiny.toml", *flags, "--training.steps", "1000", machine=simulated(devices=3, cpus=CPU_REPLICAS)
+    )
+    began = run.wait_for_event("sync_committed", 240)["t"]
+
+    # By then each replica has been compared with its own past too.
+    run.wait_for_event("sync_committed", 240, lambda event: event["t"] > began + 4 * WINDOW_S)
+    run.command("stop")
+
+    speeds = [median(row["step_tps"] for row in run.metrics() if row["replica"] == slot) for slot in (0, 1)]
+    assert speeds[0] > 2 * SLOWER * speeds[1]
+    assert len({event["hardware"] for event in named(run, "first_step")}) == 3
+    assert not named(run, "replica_slow")
