@@ -10,6 +10,7 @@ help and errors appear at once.
 - ``first_weights``: its published model
 - ``first_machines``: its nodes, GPUs and jobs
 - ``train_commands``: run, submit
+- ``job_work``: what they do for a job besides training
 - ``run_commands``: list, status, watch, dashboard, report, stop, inject, drain, hosts
 - ``change_commands``: scale, set, checkpoint
 - ``run_list``: the table that list prints

@@ -8,8 +8,11 @@ import click
 
 from elastic_train.cli.console import ignore_write_errors
 from elastic_train.cli.path_arguments import FOLDER, FOLDER_OR_URL, LATEST
+from elastic_train.cli.suggestions import PROGRAM, command_line
+from elastic_train.config import EnvironmentProblem
 from elastic_train.number_flags import FiniteFloat
-from elastic_train.storage.store_path import Location, StorePath
+from elastic_train.process_setup import stderr_to
+from elastic_train.storage.store_path import Location, StorePath, StoreRefused
 
 
 @click.command("export", short_help="Export a run's model in Hugging Face's format.")
@@ -105,6 +108,18 @@ def write_weights(run_dir: Location, out: Path, step: int | None = None, dtype: 
     later = continuation_notes(exported.checkpoint) if step is None else []
     notes = (*exported.skip_reasons, *exported.inexact, *later)
     return [*(f"note: {note}" for note in notes), f"{out}: {description}"]
+
+
+def export_final_model(folder: Path) -> list[str]:
+    """Export the final model and return a summary. A failure does not fail the run, whose checkpoint is written."""
+    try:
+        # The run has set up logging. Keep the libraries' log lines off the console.
+        with stderr_to(folder / "logs" / "controller.log"):
+            return write_weights(folder, folder / "hf")
+    except (EnvironmentProblem, StoreRefused, OSError) as problem:
+        again = command_line("export", folder, "--out", folder / "hf")
+        click.echo(f"{PROGRAM}: {problem}; to try again: {again}", err=True)
+        return []
 
 
 def _run_and_step(location: Location, step: int | None) -> tuple[Location, int | None]:

@@ -197,8 +197,9 @@ def stop(run_dir: Path) -> int:
     ignore_write_errors()
     require_run(run_dir)
 
-    from elastic_train.observe.status import find_run, read_controller, read_run_state
+    from elastic_train.observe.status import find_run, read_run_state
     from elastic_train.orchestrator.control_socket import request_stop, wait_for_exit
+    from elastic_train.run_state.controller import read_controller
 
     folder = find_run(run_dir)
     run_state, controller = read_run_state(folder), read_controller(folder)

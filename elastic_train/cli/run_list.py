@@ -14,9 +14,11 @@ from elastic_train.clock import SystemClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.observe.headline import held_out_fields
 from elastic_train.observe.messages import seconds
-from elastic_train.observe.status import is_abandoned, live_time, read_controller, read_run_state
+from elastic_train.observe.status import is_abandoned, live_time, read_run_state
 from elastic_train.orchestrator.run_folder import holds_run
 from elastic_train.run_state import lineage
+from elastic_train.run_state.controller import read_controller
+from elastic_train.run_state.job_record import runs_of
 from elastic_train.storage.line_file import to_json_value
 
 _HEADER = ("run", "status", "step", "held-out loss", "training loss", "started", "duration")
@@ -37,9 +39,9 @@ def show_runs(folder: Path, as_json: bool) -> None:
 
 
 def _run_folders(folder: Path) -> Iterator[Path]:
-    """Yield each run once, whatever links there are, and the runs of sweeps."""
+    """Yield each run once, whatever links there are, and the runs of sweeps. A job's first folder has all its runs."""
     run_dirs: dict[Path, None] = {}
-    for path in [folder, *sorted(folder.glob("*"))]:
+    for path in [*runs_of(folder), *sorted(folder.glob("*"))]:
         try:
             inside = sorted(path.glob("*/run-*")) if (path / "sweep.json").is_file() else [path]
             run_dirs |= {run.resolve(): None for run in inside if run.is_dir() and holds_run(run)}

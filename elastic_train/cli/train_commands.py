@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import os
-import shutil
 import signal
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -16,7 +15,8 @@ import click
 from elastic_train.cli import caller
 from elastic_train.cli.config_flags import ConfigCommand, given_flags, length_finder, load
 from elastic_train.cli.console import VERBOSE_HELP, ignore_write_errors
-from elastic_train.cli.model_commands import write_weights
+from elastic_train.cli.job_work import job_notes, report_finished, work_on_job
+from elastic_train.cli.model_commands import export_final_model
 from elastic_train.cli.path_arguments import CONFIG, FOLDER, FOLDER_OR_URL, examples
 from elastic_train.cli.repeated_flags import override_notes
 from elastic_train.cli.suggestions import PROGRAM, command_line
@@ -25,7 +25,6 @@ from elastic_train.config.errors import note_lines
 from elastic_train.config.length import FindLength
 from elastic_train.config.live import CHANGING_KEYS, ConfigHistory
 from elastic_train.config.outer_settings import MERGE_ALPHA, OPEN_KEYS
-from elastic_train.process_setup import stderr_to
 from elastic_train.storage.store_path import Location, StorePath, StoreRefused, is_url
 
 if TYPE_CHECKING:
@@ -104,12 +103,15 @@ def _run(
     settings = _settings_of_job(config, run_dir, resume, flags)
     if not dry_run:
         name = run_dir.name if config is None else config.stem
-        return _work_on_job(settings, name, run_dir, resume, begin, is_scheduled=False).exit_code
+        return work_on_job(settings, name, run_dir, resume, begin, is_scheduled=False).exit_code
 
     from elastic_train.orchestrator.auto_resume import plan_job_run
 
     job_run = plan_job_run(settings.config, run_dir, resume, is_scheduled=False)
-    return begin(job_run) if job_run.finished is None else _report_finished(job_run.finished, is_scheduled=False)
+    if job_run.finished is None:
+        return begin(job_run)
+    report_finished(job_run.finished, is_scheduled=False)
+    return 0
 
 
 def _begin(
@@ -143,11 +145,11 @@ def _begin(
         loaded, name = load(examples()[_EXAMPLE], flags, is_users=False, find_length=find_length), _EXAMPLE
         note = f"no CONFIG was named, so this is the example {_EXAMPLE}; {PROGRAM} init writes a config of your own"
         loaded = replace(loaded, notes=(note, *loaded.notes))
-    loaded = replace(loaded, notes=(*notes, *loaded.notes, *_job_notes(loaded.config, job_run)))
+    loaded = replace(loaded, notes=(*notes, *loaded.notes, *job_notes(loaded.config, job_run)))
     loaded, history = _with_history(loaded, resume, overriding)
-    if dry_run:
-        return _show_plan(loaded, run_dir, resume, show_samples)
     job, lost_run = (None, None) if job_run is None else (job_run.job, job_run.lost)
+    if dry_run:
+        return _show_plan(loaded, run_dir, resume, job, show_samples)
     return _train(loaded, history, name, run_dir, resume, job, verbose=verbose, lost_run=lost_run)
 
 
@@ -171,97 +173,12 @@ def _settings_of_job(
     return settings
 
 
-class _JobEnd(NamedTuple):
-    exit_code: int
-    job_run: JobRun
-
-
-def _work_on_job(
-    settings: Loaded,
-    name: str,
-    run_dir: Path,
-    resume: Location | None,
-    train: Callable[[JobRun], int],
-    *,
-    is_scheduled: bool,
-) -> _JobEnd:
-    """Train a job's next run, unless the job is finished. No user watches, so wait out outages, and alert of an end."""
-    from elastic_train.clock import SystemClock
-    from elastic_train.observe.alerts import alert_of_end
-    from elastic_train.orchestrator.auto_resume import BeingTrained, take_job
-    from elastic_train.orchestrator.patience import patiently
-    from elastic_train.orchestrator.store_runs import require_store
-
-    def attempt() -> _JobEnd:
-        # Any later request would wait for the store without a limit.
-        require_store(settings.config, writes=True)
-        with take_job(
-            settings.config,
-            run_dir,
-            resume,
-            is_scheduled=is_scheduled,
-            say=click.echo,
-            on_lost=_yield_to_other_controller,
-        ) as job_run:
-            if job_run.finished is None:
-                return _JobEnd(train(job_run), job_run)
-            exit_code = _report_finished(job_run.finished, is_scheduled=is_scheduled)
-            # Its controller was killed before it could tell of the end.
-            if _complete_export(job_run.finished) or job_run.lost is not None:
-                alert_of_end(settings, name, run_dir, "succeeded", None, click.echo)
-            return _JobEnd(exit_code, job_run)
-
-    try:
-        return patiently(attempt, click.echo, SystemClock())
-    except BeingTrained:
-        raise
-    except Exception as error:
-        alert_of_end(settings, name, run_dir, "failed", str(error) or type(error).__name__, click.echo)
-        raise
-
-
 def _stored_config(runs: Iterable[Location]) -> Path | None:
     """Return the config of the newest run that these folders stand for. One that was killed as it began has none."""
     from elastic_train.run_state.job_record import runs_of
 
     files = (run / "config.toml" for folder in runs if isinstance(folder, Path) for run in runs_of(folder))
     return next(filter(Path.is_file, files), None)
-
-
-def _job_notes(config: RunConfig, job_run: JobRun | None) -> Iterator[str]:
-    if job_run is None:
-        return
-    if job_run.previous is not None and job_run.resume is None:
-        yield f"{job_run.previous} has left no checkpoint, so the run starts again at step 0"
-    if not config.checkpoint.enable:
-        yield "checkpoint.enable is false: if all processes die together, the same command loses all that they trained"
-
-
-def _yield_to_other_controller() -> None:
-    click.echo(f"{PROGRAM}: another controller has taken this one for dead, and trains the run: this one stops")
-    os.kill(os.getpid(), signal.SIGTERM)
-
-
-def _report_finished(run: Location, *, is_scheduled: bool) -> int:
-    how_to_repeat = "change job.description" if is_scheduled else "name another --run_dir, or raise training.steps"
-    click.echo(f"{run} has trained this config to its last step: to train it again, {how_to_repeat}")
-    if isinstance(run, Path):
-        caller.report(run_dir=str(run), status="succeeded")
-    return 0
-
-
-def _complete_export(run: Location) -> bool:
-    """Make up for a finished run's export that a kill has cut short. Return whether there was one."""
-    from elastic_train.run_state.lineage import stored_settings
-
-    if not isinstance(run, Path) or (run / "hf").exists():
-        return False
-    if not stored_settings(run, "checkpoint").get("last_save_in_hf"):
-        return False
-    for unfinished in run.glob(".hf.writing-*"):
-        shutil.rmtree(unfinished, ignore_errors=True)
-    click.echo("\n".join(lines := _write_hf(run)))
-    return bool(lines)
 
 
 def load_named(
@@ -384,10 +301,10 @@ def _submit(
         return 0
     ignore_write_errors()
     left_open = keys_left_open(loaded, resumes=resume is not None)
-    job, folder = controller_job.submit(
+    job, folder, store_notes = controller_job.submit(
         loaded.config, name=name, run_dir=run_dir, resume=resume, left_open=left_open, overriding=overriding
     )
-    for note in loaded.notes:
+    for note in (*loaded.notes, *store_notes):
         click.echo(note)
     click.echo(f"job {job}: the run's folder is {folder}")
     return 0
@@ -418,7 +335,7 @@ def run_controller_job(
         resumed, find_length = _inherited_from(job_run.resume), length_finder("run", job_run.resume, flags)
         loaded = load_config(config, {}, os.environ, resumed=resumed, find_length=find_length)
         loaded = inspected(loaded, resumes=job_run.resume is not None, code=code.read_bytes() if code else b"")
-        loaded = replace(loaded, notes=(*loaded.notes, *_job_notes(loaded.config, job_run))).with_outer_note()
+        loaded = replace(loaded, notes=(*loaded.notes, *job_notes(loaded.config, job_run))).with_outer_note()
         if job_run.resumes_own:
             # The step is one of the run that the user named, and the job has trained beyond it.
             loaded = replace(loaded, config=without_load_step(loaded.config))
@@ -438,7 +355,7 @@ def run_controller_job(
 
     limit = TimeLimit()
     limit.listen()
-    exit_code, job_run = _work_on_job(settings, config.stem, run_dir, resume, train, is_scheduled=True)
+    exit_code, job_run = work_on_job(settings, config.stem, run_dir, resume, train, is_scheduled=True)
     if exit_code == INTERRUPTED and limit.is_over():
         click.echo(requeue(settings.config, job_run))
     return exit_code
@@ -486,7 +403,7 @@ def _train(
             raise
         exported = []
         if end.status == "succeeded" and loaded.config.checkpoint.last_save_in_hf:
-            exported = _write_hf(Path(view.run_state.run_dir))
+            exported = export_final_model(Path(view.run_state.run_dir))
         if alerts is not None:
             alerts.on_end(end.status, end.reason)
         lines = [*summary_lines(view.run_state), *exported]
@@ -511,18 +428,6 @@ def _site_notes(loaded: Loaded) -> Iterator[str]:
         yield from missing_program_notes("recovery.health_check", loaded.config.recovery.health_check)
 
 
-def _write_hf(folder: Path) -> list[str]:
-    """Export the final model and return a summary. A failure does not fail the run, whose checkpoint is written."""
-    try:
-        # The run has set up logging. Keep the libraries' log lines off the console.
-        with stderr_to(folder / "logs" / "controller.log"):
-            return write_weights(folder, folder / "hf")
-    except (EnvironmentProblem, StoreRefused, OSError) as problem:
-        again = command_line("export", folder, "--out", folder / "hf")
-        click.echo(f"{PROGRAM}: {problem}; to try again: {again}", err=True)
-        return []
-
-
 def _view(config: RunConfig, *, verbose: bool) -> LiveView:
     if config.dashboard.enable:
         from elastic_train.observe.dashboard.child_process import WithDashboard
@@ -537,14 +442,16 @@ def _view(config: RunConfig, *, verbose: bool) -> LiveView:
     return CacheKeepingView(verbose=verbose)
 
 
-def _show_plan(loaded: Loaded, run_dir: Path | None, resume: Location | None, samples: int | None) -> int:
+def _show_plan(
+    loaded: Loaded, run_dir: Path | None, resume: Location | None, job: JobRecord | None, samples: int | None
+) -> int:
     from elastic_train.data.run_data import pin_data
     from elastic_train.observe.terminal import printable
     from elastic_train.orchestrator.store_runs import credentials_note
     from elastic_train.tools.planning.job_requests import requests_of
     from elastic_train.tools.planning.plan import device_notes, machine_notes, plan_lines, suits_this_cpu, torch_notes
 
-    config, resumed_data, data_notes = _rehearse_start(loaded.config, run_dir, resume)
+    config, resumed_data, data_notes = _rehearse_start(loaded.config, run_dir, resume, job)
     notes = [*loaded.notes, *data_notes, *_site_notes(loaded), *machine_notes(config), *torch_notes(config)]
     on_cpu = suits_this_cpu(config)
     notes += device_notes(config, on_cpu=on_cpu)
@@ -567,7 +474,9 @@ class _Rehearsed(NamedTuple):
     notes: list[str]
 
 
-def _rehearse_start(config: RunConfig, run_dir: Path | None, resume: Location | None) -> _Rehearsed:
+def _rehearse_start(
+    config: RunConfig, run_dir: Path | None, resume: Location | None, job: JobRecord | None
+) -> _Rehearsed:
     """Refuse the data, weights or resume that the run would refuse. Return what the run would have."""
     from elastic_train.data.resumed_data import resume_data, tokens_read
     from elastic_train.data.run_data import pin_data
@@ -593,7 +502,8 @@ def _rehearse_start(config: RunConfig, run_dir: Path | None, resume: Location | 
             notes.append(f"a run would not start on this machine: {refusal}")
         return _Rehearsed(config, None, notes)
     require_store(config, writes=False)
-    config, checkpoint, notes = resumption(config, resume)
+    pruned = job.checkpoint_folders(run_dir.parent) if job is not None and run_dir is not None else []
+    config, checkpoint, notes = resumption(config, resume, pruned)
     refuse_taken(run_dir)
     data, remarks = resume_data(config, pin_data(config, resumes=True), checkpoint.path, checkpoint.info.origin)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from functools import partial
+from operator import attrgetter
 from urllib.parse import urlsplit
 
 from elastic_train.config.derived import MAX_DONORS
@@ -39,6 +40,8 @@ _AT_MOST: tuple[tuple[str, int], ...] = (
     ("peer_ckpt.snapshots", 2),
 )
 
+COMMAND_KEYS = ("alerts.command", "recovery.health_check")
+
 
 def check(config: RunConfig) -> list[Problem]:
     """Return all problems of a config whose values have the right types."""
@@ -65,11 +68,8 @@ def check(config: RunConfig) -> list[Problem]:
 
 
 def _commands(config: RunConfig) -> Iterator[Problem]:
-    for key, words in {
-        "alerts.command": config.alerts.command,
-        "recovery.health_check": config.recovery.health_check,
-    }.items():
-        if words and not words[0].strip():
+    for key in COMMAND_KEYS:
+        if (words := attrgetter(key)(config)) and not words[0].strip():
             yield Problem((key,), f"{key} begins with an empty word: name a program first, or write []")
 
 

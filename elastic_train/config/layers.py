@@ -13,6 +13,7 @@ from typing import Any
 from pydantic import ValidationError
 
 from elastic_train.config import toml_text
+from elastic_train.config.checks import COMMAND_KEYS
 from elastic_train.config.errors import nearest
 from elastic_train.config.keys import keys, source_keys, value_text
 from elastic_train.config.mixture import SOURCES
@@ -124,8 +125,10 @@ def _wrong(names: set[Any], source: Setting, inside: Mapping[str, Setting]) -> I
             yield f"{source} has no {name}: name a file, a folder or a dataset on the hub"
 
 
-def several_datasets(key: str, wrong: Any) -> str:
-    """Return what to add to the problem of a wrong value, if it was meant as a mixture; else an empty string."""
+def how_to_write(key: str, wrong: Any) -> str:
+    """Return what to add to the problem of a wrong value, if it was meant as a mixture or a command line."""
+    if key in COMMAND_KEYS and isinstance(wrong, str):
+        return ': no shell reads it, so list its words, as in ["program", "first argument"]'
     return f": for several datasets, {_IN_A_FILE}" if key == _DATASET and isinstance(wrong, list) else ""
 
 

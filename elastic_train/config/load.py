@@ -25,7 +25,7 @@ from elastic_train.config.errors import ConfigError, nearest
 from elastic_train.config.key_conditions import UNSUPPORTED
 from elastic_train.config.key_conditions import notes as notes_on_keys
 from elastic_train.config.keys import MAX_STRING, Key, Problem, keys, sections, value_text, without_values
-from elastic_train.config.layers import Layer, Setting, choose_data_form, described, read_sources, several_datasets
+from elastic_train.config.layers import Layer, Setting, choose_data_form, described, how_to_write, read_sources
 from elastic_train.config.length import EPOCHS, STEPS, FindLength, Length, choose_length_key, warmup_notes
 from elastic_train.config.mixture import SOURCES, source_notes
 from elastic_train.config.model.checks import unbuildable
@@ -473,7 +473,7 @@ def _build(given: Mapping[str, Setting]) -> tuple[RunConfig | None, list[str]]:
             problems += [
                 f"{given[key.path]} wants {key.wanted}, got "
                 + described(without_values(key.path, given[key.path].value))
-                + several_datasets(key.path, given[key.path].value)
+                + how_to_write(key.path, given[key.path].value)
                 for key in reversed(section.keys)
                 if key.field in wrong
             ]

@@ -23,10 +23,11 @@ from elastic_train.clock import Clock, SystemClock
 from elastic_train.events import Record
 from elastic_train.observe import data_use, messages, table, vocabulary
 from elastic_train.observe.palette import TERMINAL
-from elastic_train.observe.status import controller_line, find_run, read_controller
+from elastic_train.observe.status import controller_line, find_run
 from elastic_train.observe.summary import summary_lines
 from elastic_train.observe.terminal import Output, make_console, printable
 from elastic_train.run_state import lineage
+from elastic_train.run_state.controller import read_controller
 from elastic_train.run_state.records import SPEED, number, step_tokens_per_s
 from elastic_train.run_state.run_log import RunLog, load_state_before_tail
 from elastic_train.run_state.state import RunState

@@ -5,12 +5,9 @@ from __future__ import annotations
 import dataclasses
 import json
 from collections.abc import Iterable
-from dataclasses import dataclass
 from pathlib import Path
-from socket import gethostname
 from typing import Any
 
-import psutil
 from rich.console import Console
 from rich.text import Text
 
@@ -21,6 +18,7 @@ from elastic_train.observe import data_use, headline, interval_cost, messages, t
 from elastic_train.observe.summary import CHANGES_SHOWN, INCIDENTS_SHOWN, checkpoint_line, recovery_lines, summary_lines
 from elastic_train.observe.terminal import Output, make_console, printable
 from elastic_train.run_state import lineage
+from elastic_train.run_state.controller import Controller, read_controller
 from elastic_train.run_state.job_record import runs_of
 from elastic_train.run_state.records import CheckpointRecord, ReplicaView
 from elastic_train.run_state.run_log import RunLog, load_state_before_tail
@@ -30,27 +28,9 @@ from elastic_train.storage.line_file import to_json_value
 
 _HINT = "give the folder of a run, for example outputs/latest"
 
-# Tolerance for the start time of a process. One that started later than its file was written has a reused pid.
-_SAME_PROCESS_S = 1.0
-
 _RECOVERIES_SHOWN = 200
 _SEGMENT_TAIL_BYTES = 1 << 16
 """A replica without a controller ends after its write, so that event is among its last."""
-
-
-@dataclass(frozen=True)
-class Controller:
-    """The controller process, according to the run folder."""
-
-    pid: int
-    alive: bool | None
-    """None if it is on another machine, which cannot be checked from here."""
-    host: str = ""
-
-    @property
-    def is_gone(self) -> bool:
-        """Whether it has ended for certain."""
-        return self.alive is False
 
 
 def show(run_dir: Path, as_json: bool = False, *, console: Console | None = None, clock: Clock | None = None) -> None:
@@ -136,19 +116,6 @@ def read_run_state(run_dir: Path) -> RunState:
     if run_state.started_t is None:
         raise EnvironmentProblem(f"{run_dir}: the log is still empty; try again in a moment, or {_HINT}")
     return run_state
-
-
-def read_controller(run_dir: Path) -> Controller | None:
-    """Return the controller process and whether it is alive; None if the folder names none."""
-    path = run_dir / "controller.json"
-    try:
-        fields = json.loads(path.read_text(encoding="utf-8"))
-        pid, host = int(fields["pid"]), fields.get("host", "")
-        written = path.stat().st_mtime
-    except (OSError, ValueError, KeyError, TypeError):
-        return None
-    is_here = host in ("", gethostname())
-    return Controller(pid, _is_alive(pid, written) if is_here else None, host)
 
 
 def live_time(run_state: RunState, controller: Controller | None, clock: Clock) -> float | None:
@@ -260,15 +227,6 @@ def past(run_state: RunState, latest: int = 0) -> dict[str, Any]:
         }
     )
     return fields
-
-
-def _is_alive(pid: int, since: float) -> bool:
-    """Return whether process `pid` is alive and already existed at `since`."""
-    try:
-        process = psutil.Process(pid)
-        return process.create_time() <= since + _SAME_PROCESS_S and process.status() != psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return False
 
 
 def controller_line(controller: Controller | None) -> str:

@@ -24,7 +24,7 @@ from elastic_train.config.length import STEPS
 from elastic_train.config.live import ConfigHistory
 from elastic_train.data.run_data import data_of
 from elastic_train.events import EventLog
-from elastic_train.orchestrator.control_socket import has_controller, other_host_of
+from elastic_train.orchestrator.control_socket import has_controller
 from elastic_train.orchestrator.job_lock import RENEW_S, LockHeld, job_lock
 from elastic_train.orchestrator.orphan_wait import await_orphans
 from elastic_train.orchestrator.resume_candidates import checkpoint_folder, resumed_run, start_of, whole_run
@@ -38,6 +38,7 @@ from elastic_train.replica.checkpoint.storage import (
     step_folders,
     valid_checkpoints,
 )
+from elastic_train.run_state.controller import read_controller
 from elastic_train.run_state.job_record import JobRecord, job_of, numbered, numbered_folders
 from elastic_train.run_state.lineage import owner_of, stored_settings
 from elastic_train.run_state.run_log import read_events_state
@@ -124,12 +125,12 @@ def _refuse_without_lock(run_dir: Path, *, is_scheduled: bool) -> None:
     """Raise BeingTrained for a live run that was started without --auto_resume, and so holds no lock."""
     if has_controller(run_dir):
         raise BeingTrained(f"{run_dir} is being trained already: stop that run first")
-    if is_scheduled or job_of(run_dir) is not None or not (host := other_host_of(run_dir)):
+    if is_scheduled or job_of(run_dir) is not None or (controller := read_controller(run_dir)) is None:
         return
-    if read_events_state(run_dir, RunState).ended_t is None:
+    if controller.alive is None and read_events_state(run_dir, RunState).ended_t is None:
         raise BeingTrained(
-            f"{run_dir} was started on {host} without --auto_resume, and may still be training: give this command "
-            f"there; or, if it has died, add --resume {run_dir} and name another --run_dir"
+            f"{run_dir} was started on {controller.host} without --auto_resume, and may still be training: give this "
+            f"command there; or, if it has died, add --resume {run_dir} and name another --run_dir"
         )
 
 

@@ -143,14 +143,6 @@ def has_controller(run_dir: Path) -> bool:
     return False
 
 
-def other_host_of(run_dir: Path) -> str:
-    """Return the host of the run's controller; empty if it is this one, or unknown."""
-    with contextlib.suppress(OSError, ValueError, AttributeError):
-        host = str(json.loads((run_dir / "controller.json").read_bytes()).get("host", ""))
-        return "" if host == socket.gethostname() else host
-    return ""
-
-
 def wait_for_exit(process: psutil.Process) -> None:
     """Wait until the process has exited. psutil's own wait lasts until its parent has reaped it."""
     pause = runtime.Event()

@@ -12,5 +12,6 @@
 - ``run_log``: reading a run folder's log, from a saved state on
 - ``log_cache``: the files of those saved states
 - ``lineage``: the run that owns a checkpoint folder, and the runs that led to a checkpoint
+- ``controller``: the process that controls a run, and whether it lives
 - ``job_record``: marks the runs of one job, which the views and the pruning of checkpoints take as one
 """

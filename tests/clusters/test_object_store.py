@@ -2,6 +2,7 @@
 
 import json
 import os
+import shlex
 import shutil
 import signal
 import socket
@@ -13,7 +14,8 @@ import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 
-from elastic_train.config import CheckpointConfig, RunConfig, load_config
+import elastic_train
+from elastic_train.config import CheckpointConfig, EnvironmentProblem, RunConfig, load_config
 from elastic_train.orchestrator.auto_resume import next_job_run
 from elastic_train.orchestrator.restore import last_checkpoint
 from elastic_train.orchestrator.resume import claim_checkpoint_folder
@@ -30,7 +32,7 @@ from scripts.testbed.launched_run import LaunchedRun, config_path, process_of_ra
 from scripts.testbed.object_store import BUCKET
 from scripts.testbed.process_tree import MarkedProcess
 from tests.support.checkpoints import Writer, newest_valid, steps_in, value_in
-from tests.support.event_logs import check_invariants, newest_commit
+from tests.support.event_logs import check_invariants, named, newest_commit
 from tests.support.replica_groups import group_of_one
 from tests.support.ssh import SEPARATE_HOST
 from tests.support.waiting import wait_until
@@ -259,6 +261,48 @@ def test_a_run_that_loses_its_only_replica_goes_on_from_the_store(folder, tmp_pa
     assert not (run.run_dir / "checkpoint").exists()
     planned = run_command("run", "--resume", folder, "--dry_run")
     assert f"goes on from {folder}/step-{last} " in planned.stdout, planned.stderr
+
+
+@pytest.mark.extended
+def test_the_same_command_ends_a_job_of_which_only_the_store_is_left(folder, tmp_path):
+    run_dir = tmp_path / "run"
+    settings = {
+        "checkpoint.folder": folder,
+        "checkpoint.enable": "true",
+        "checkpoint.interval": 4,
+        "checkpoint.keep_latest_k": 2,
+        "diloco.sync_every": 4,
+        "training.steps": 60,
+        "orchestrator.replicas": 2,
+        "recovery.standby": "false",
+    }
+    flags = [*as_flags(settings), "--auto_resume"]
+    again = ("run", "llama3_tiny", "--run_dir", run_dir, *flags)
+    with LaunchedRun("llama3_tiny.toml", run_dir, flags) as first:
+        saved = first.wait_for_event("checkpoint_saved", END_S)
+        first.process.send_signal(signal.SIGSTOP)
+        twin = run_command(*again)
+        first.kill()
+    assert (twin.returncode, "is being trained already" in twin.stderr) == (2, True), twin.stderr
+    plan = run_command(*again, "--dry_run")
+    assert ("goes on from" in plan.stdout, "does not count them" in plan.stdout) == (True, False), plan.stdout
+
+    shutil.rmtree(run_dir)
+    with LaunchedRun("llama3_tiny.toml", run_dir, flags) as second:
+        assert second.wait(END_S) == 0, second.tail()
+    check_invariants(second)
+    assert named(second, "run_resumed")[0]["inner_step"] >= saved["inner_step"]
+    assert second.events()[-1]["inner_step"] == 60
+
+    shutil.rmtree(run_dir)
+    finished = run_command(*again)
+    assert (finished.returncode, run_dir.exists()) == (0, False), finished.stderr
+    export = shlex.split(finished.stdout.splitlines()[-1].partition("to get its model: ")[2])
+    assert "the model of step 60," in run_command(*export[1:-1], tmp_path / "hf").stdout
+    with pytest.raises(EnvironmentProblem, match=r"^the finished run's folder is not on this machine"):
+        elastic_train.run(
+            "llama3_tiny", {"checkpoint.folder": str(folder), "training.steps": 60}, run_dir=run_dir, auto_resume=True
+        )
 
 
 @pytest.mark.extended

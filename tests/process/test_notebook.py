@@ -14,8 +14,9 @@ import pytest
 from jupyter_client import KernelManager
 from jupyter_client.kernelspec import KernelSpecManager
 
-from elastic_train.observe.status import read_controller, read_run_state
+from elastic_train.observe.status import read_run_state
 from elastic_train.orchestrator.control_socket import wait_for_exit
+from elastic_train.run_state.controller import read_controller
 from tests.process.conftest import server_prefix
 
 SETUP = """

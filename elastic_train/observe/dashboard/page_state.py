@@ -37,8 +37,9 @@ from elastic_train.observe.dashboard.next_quorum import next_quorum
 from elastic_train.observe.dashboard.series import Lanes, LaneUpdate, Series
 from elastic_train.observe.history import RunHistory, active
 from elastic_train.observe.logged_steps import FIGURES, LoggedStep
-from elastic_train.observe.status import Controller, as_dict, live_time, past, present, read_controller
+from elastic_train.observe.status import as_dict, live_time, past, present
 from elastic_train.run_state import lineage
+from elastic_train.run_state.controller import Controller, read_controller
 from elastic_train.run_state.timeline import ABSENT, ADDED, BUCKETS, DRAIN, EVALUATE, bucket_of
 from elastic_train.storage.line_file import to_json_value
 

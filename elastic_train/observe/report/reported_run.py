@@ -12,9 +12,10 @@ from elastic_train.config import EnvironmentProblem
 from elastic_train.observe import messages, vocabulary
 from elastic_train.observe.history import RunHistory
 from elastic_train.observe.report.figures import Figures, figures_of
-from elastic_train.observe.status import Controller, controller_line, find_run, is_abandoned, live_time, read_controller
+from elastic_train.observe.status import controller_line, find_run, is_abandoned, live_time
 from elastic_train.observe.terminal import printable
 from elastic_train.run_state import lineage
+from elastic_train.run_state.controller import Controller, read_controller
 from elastic_train.run_state.state import RunState
 
 

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import pytest
 
-from elastic_train.cli import cli, train_commands
+from elastic_train.cli import cli, model_commands, train_commands
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
 from elastic_train.config.keys import keys, sections
 from elastic_train.observe import live  # noqa: F401 - imported later, it would keep a stand-in of summary_lines
@@ -189,6 +189,13 @@ def test_resume_flag_is_passed_as_an_absolute_path(call, config, runs):
     assert runs[0].resume == Path("some/folder").resolve()
 
 
+@pytest.mark.parametrize("key", ["recovery.health_check", "alerts.command"])
+@pytest.mark.parametrize(("value", "said"), [("nvidia-smi -L", "so list its words, as in ["), ('[" "]', "empty word")])
+def test_a_command_that_is_no_list_of_words_is_refused(call, config, key, value, said):
+    code, _, error = call("run", config, f"--{key}", value)
+    assert (code, key in error, said in error) == (2, True, True), error
+
+
 def test_a_health_check_that_this_machine_lacks_is_warned_of(call, runs, config):
     call("run", config, "--recovery.health_check", '["no-such-check"]')
     assert any("recovery.health_check begins with 'no-such-check'" in note for note in runs[0].notes)
@@ -239,7 +246,7 @@ def test_failed_hf_export_does_not_fail_the_run(call, config, monkeypatch, tmp_p
     stand_in(monkeypatch, "elastic_train.observe.summary", summary_lines=lambda run_state: [])
     stand_in(monkeypatch, "elastic_train.replica.weights.export", export=export)
     # It would leave a handler behind that writes to what pytest has closed.
-    monkeypatch.setattr(train_commands, "stderr_to", nullcontext)
+    monkeypatch.setattr(model_commands, "stderr_to", nullcontext)
     message = f"elastic-train: no space left; to try again: elastic-train export {tmp_path} --out {tmp_path}/hf\n"
     assert call("run", config, "--checkpoint.last_save_in_hf", "true") == (0, "", message)
 

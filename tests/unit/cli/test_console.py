@@ -10,7 +10,7 @@ import pytest
 # The real command line around a run that only prints, with an export that only makes its folder.
 PROGRAM = """
 import sys, types
-from elastic_train.cli import main, train_commands
+from elastic_train.cli import main, model_commands
 
 def run(config, notes, *, name, run_dir, resume, view, job, code, epochs, history):
     view.run_state.apply({"t": 0.0, "event": "run_started", "replicas": 1, "run_dir": str(run_dir)})
@@ -20,7 +20,7 @@ def run(config, notes, *, name, run_dir, resume, view, job, code, epochs, histor
     return types.SimpleNamespace(status="succeeded", exit_code=0)
 
 sys.modules["elastic_train.orchestrator.run"] = types.SimpleNamespace(run=run)
-train_commands.write_weights = lambda run_dir, out: [str(out.mkdir())]
+model_commands.write_weights = lambda run_dir, out: [str(out.mkdir())]
 main(["run", "--run_dir", sys.argv[1], "--checkpoint.enable", "--checkpoint.last_save_in_hf"])
 """
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from elastic_train import cli
-from elastic_train.cli import train_commands
+from elastic_train.cli import model_commands, train_commands
 from elastic_train.cli.model_commands import _run_and_step
 from elastic_train.config import CheckpointConfig, RunConfig, to_toml
 from elastic_train.config.live import ConfigHistory
@@ -330,6 +330,18 @@ def test_the_first_folder_stands_for_the_whole_job(command, tmp_path):
     assert command("--resume", str(tmp_path / "run"), auto=False) == ("branch", "run-3")
 
 
+def test_list_shows_all_runs_of_the_job_that_it_is_given(command, tmp_path, capsys):
+    command(saves=[10])
+    command()
+    log(create_run(tmp_path / "run-3"), {"event": "run_started", "replicas": 1})
+    capsys.readouterr()
+
+    with pytest.raises(SystemExit, match="0"):
+        cli.main(["list", str(command.run_dir), "--json"])
+
+    assert {Path(run["run_dir"]).name for run in json.loads(capsys.readouterr().out)["runs"]} == {"run", "run-2"}
+
+
 @pytest.mark.parametrize("is_absolute", [False, True])
 def test_a_plain_run_becomes_a_job_without_its_numbered_neighbor(command, tmp_path, is_absolute):
     flags = ["--checkpoint.folder", str(tmp_path / "shared")] * is_absolute
@@ -353,7 +365,7 @@ def test_a_kill_after_the_last_checkpoint_leaves_a_run_that_has_succeeded(comman
 
 
 def test_an_export_that_a_kill_has_cut_short_is_made_once(command, monkeypatch):
-    monkeypatch.setattr(train_commands, "write_weights", lambda run, out: out.mkdir() or [])
+    monkeypatch.setattr(model_commands, "write_weights", lambda run, out: out.mkdir() or [])
     command("--checkpoint.last_save_in_hf", saves=[40], succeeds=True)
     for name in ("logs", ".hf.writing-7"):
         (command.run_dir / name).mkdir()

@@ -71,7 +71,7 @@ def test_any_json_gives_an_object_or_a_value_error(value: Any) -> None:
 
 def test_cache_version_covers_every_module_that_computes_the_run_state() -> None:
     modules = {f"run_state.{path.stem}" for path in Path(log_cache.__file__).parent.glob("[!_]*.py")}
-    # lineage completes a state only after it was loaded, and job_record only finds a run's folder.
-    outside = {"run_state.commit_hashes", "run_state.lineage", "run_state.job_record"}
+    # lineage completes a state only after it was loaded, and job_record and controller read no log.
+    outside = {"run_state.commit_hashes", "run_state.controller", "run_state.lineage", "run_state.job_record"}
     assert modules - set(log_cache._MODULES) == outside
     assert log_cache._version()

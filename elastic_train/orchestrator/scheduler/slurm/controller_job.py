@@ -70,6 +70,8 @@ class SubmittedJob(NamedTuple):
 
     id: str
     run_dir: Path
+    notes: list[str]
+    """What the store of its checkpoints lacks."""
 
 
 def submit(
@@ -91,7 +93,7 @@ def submit(
         EnvironmentProblem: the named checkpoint cannot be resumed, the folder not be written, or the job is not taken.
     """
     _require_slurm(config)
-    require_store(config, writes=True)
+    notes = require_store(config, writes=True)
     config, resume = _resolve_resume(config, resume, overriding)
     check_scheduler(config)
     folder = run_folder.reserve(config, name, run_dir)
@@ -105,7 +107,7 @@ def submit(
         ) from error
     _config_file(folder, name).write_text(toml_without(config, left_open), encoding="utf-8")
     try:
-        return SubmittedJob(commands.sbatch(script, without_gpus(job_environment(os.environ, {}))), folder)
+        return SubmittedJob(commands.sbatch(script, without_gpus(job_environment(os.environ, {}))), folder, notes)
     except (JobRefused, commands.SubmitLimitReached) as refusal:
         _remove_job_files(folder, name)
         raise EnvironmentProblem(

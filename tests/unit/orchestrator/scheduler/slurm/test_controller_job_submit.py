@@ -31,10 +31,15 @@ def scripts(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return submitted
 
 
+def test_what_the_store_lacks_is_told_at_once(config, scripts, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(controller_job, "require_store", lambda config, writes: ["no parts"] * writes)
+    assert controller_job.submit(config, name="a", run_dir=tmp_path / "run", resume=None).notes == ["no parts"]
+
+
 def test_the_folder_of_a_submitted_run_has_its_config_and_its_script(
     config: RunConfig, scripts: list[str], tmp_path: Path
 ) -> None:
-    job, folder = controller_job.submit(config, name="my run", run_dir=None, resume=tmp_path / "old")
+    job, folder, _ = controller_job.submit(config, name="my run", run_dir=None, resume=tmp_path / "old")
     assert job == "5"
     assert folder.parent == tmp_path / "out"
     assert (folder / "logs").is_dir()
