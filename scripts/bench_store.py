@@ -1,6 +1,7 @@
 """Measure how fast one rank's file is written to S3, verified and loaded, against one request at a time.
 
-The store is ``testbed/mock_s3.py`` in a process of its own. It limits the rate of each connection, as real stores do.
+``write_google`` sends as many bytes through gcsfs, in the parts of Google's XML API. The store is
+``testbed/mock_s3.py`` in a process of its own. It limits the rate of each connection, as real stores do.
 """
 
 from __future__ import annotations
@@ -17,7 +18,9 @@ from typing import IO, Any
 from unittest import mock
 
 import click
+import fsspec.config
 
+from elastic_train.storage import store_transfer
 from elastic_train.storage.store_path import StorePath
 from scripts.testbed.command_line import CONTEXT, JSON, PASSED, main
 from scripts.testbed.mock_s3 import MockS3
@@ -35,9 +38,11 @@ _ROWS = (512, 128, 128, 512, 1792, 1792, 1792, 1, 1)
 def bench(mb_per_s: float, layers: int, rounds: int, as_json: bool) -> int:
     """Print the median rates of both ways, which take turns, and their ratios."""
     with MockS3(mb_per_s * 1e6) as store:
-        for name in [name for name in os.environ if name.startswith(("AWS_", "FSSPEC_"))]:
+        for name in [name for name in os.environ if name.startswith(("AWS_", "FSSPEC_", "STORAGE_EMULATOR_"))]:
             del os.environ[name]
         os.environ.update(store.environment)
+        for name in ("gs", "gcs"):
+            fsspec.config.conf[name] = {"token": "anon", "endpoint_url": store.environment["AWS_ENDPOINT_URL"]}
         server = multiprocessing.get_context("fork").Process(target=store.serve_forever, daemon=True)
         server.start()
         try:
@@ -72,6 +77,13 @@ def _measure(layers: int, rounds: int) -> dict[str, dict[str, float]]:
         dcp.save(state, storage_writer=files, no_dist=True)
         written.update(files.written)
 
+    def write_google() -> None:
+        def fill(file: IO[bytes]) -> None:
+            for tensor in state.values():
+                file.write(tensor.numpy().data.cast("B"))
+
+        StorePath("gs", "bucket/google").upload(fill, round(megabytes * 1e6))
+
     def verify() -> None:
         assert measure(folder, written, lambda: None) == written
 
@@ -82,7 +94,7 @@ def _measure(layers: int, rounds: int) -> dict[str, dict[str, float]]:
     rates: dict[tuple[str, str], list[float]] = {}
     for _ in range(rounds):
         for way, context in (("serial", _one_request_at_a_time), ("parallel", nullcontext)):
-            for work in (write, verify, load):
+            for work in (write, write_google, verify, load):
                 with context():
                     began = time.monotonic()
                     work()
@@ -91,7 +103,7 @@ def _measure(layers: int, rounds: int) -> dict[str, dict[str, float]]:
                 assert torch.equal(tensor, state[name])
                 tensor.zero_()
     figures = {}
-    for name in ("write", "verify", "load"):
+    for name in ("write", "write_google", "verify", "load"):
         serial, parallel = (statistics.median(rates[name, way]) for way in ("serial", "parallel"))
         figures[name] = {
             "serial": round(serial, 1),
@@ -103,12 +115,18 @@ def _measure(layers: int, rounds: int) -> dict[str, dict[str, float]]:
 
 @contextmanager
 def _one_request_at_a_time() -> Iterator[None]:
-    """Write through s3fs's own file, in parts of 50 MiB, and read only what is asked for, up to 64 MiB at once."""
-    open_object = StorePath.open
+    """Write through s3fs's own file, in parts of 50 MiB, and read only what is asked for, up to 64 MiB at once.
+
+    Google's parts have the 32 MiB of a streamed upload, which the mock does not take.
+    """
+    open_object, upload_parts = StorePath.open, StorePath.upload
 
     def upload(path: StorePath, fill: Callable[[IO[bytes]], object], size: int = 0) -> object:
         import s3fs
 
+        if path.scheme == "gs":
+            with mock.patch.multiple(store_transfer, IN_FLIGHT=1, PIECE=32 << 20):
+                return upload_parts(path, fill, size)
         with s3fs.S3FileSystem(fixed_upload_size=True).open(path.key, "wb") as file:
             return fill(file)
 

@@ -9,4 +9,5 @@
 - ``store_path``: paths on object stores, whose requests wait out an outage
 - ``store_client``: the clients behind them, and which of their errors pass
 - ``store_transfer``: large objects, with several requests in flight
+- ``google_parts``: such requests to Google's store
 """

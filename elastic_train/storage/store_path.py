@@ -22,6 +22,7 @@ from typing import IO, Any, Literal, NamedTuple, TypeVar, cast
 
 from elastic_train import runtime
 from elastic_train.futures import in_daemon_thread
+from elastic_train.storage.google_parts import call_google, has_xml_api
 from elastic_train.storage.store_client import (
     CLIENTS,
     StoreUnreachable,
@@ -33,7 +34,7 @@ from elastic_train.storage.store_client import (
     sending_s,
 )
 from elastic_train.storage.store_client import StoreRefused as StoreRefused  # noqa: PLC0414 - every caller needs it
-from elastic_train.storage.store_transfer import ONE_REQUEST_BYTES, Download, S3Upload
+from elastic_train.storage.store_transfer import ONE_REQUEST_BYTES, Download, PartUpload
 
 logger = logging.getLogger(__name__)
 
@@ -180,8 +181,14 @@ class StorePath:
         """Write a large object, which appears only when it is complete. After an outage ``fill`` may begin anew.
 
         Args:
-            size: about how many bytes it will have. If that is unknown, an object on S3 may have 500 GB.
+            size: about how many bytes it will have. If that is unknown, it may have 500 GB.
         """
+        if self.scheme == "gs" and has_xml_api():
+            try:
+                return self._upload_parts(fill, size)
+            except (StoreRefused, FileNotFoundError) as refusal:
+                # Parts take permissions of their own.
+                logger.warning("%s is sent over one connection, as its parts were not taken: %s", self, refusal)
         for attempt in count(1):
             try:
                 if self.scheme == "s3":
@@ -194,12 +201,12 @@ class StorePath:
         raise AssertionError("the count has no end")
 
     def abort_uploads(self, is_dead: Callable[[StorePath], bool]) -> None:
-        """Abort unfinished uploads below this prefix. S3 lists them apart from the objects, and bills them for ever."""
-        if self.scheme != "s3":
+        """Abort unfinished uploads below this prefix. A store lists them apart from its objects, and bills them."""
+        if not self._takes_parts:
             return
         try:
             self._request(partial(self._abort_uploads, is_dead))
-        except StoreRefused as refusal:
+        except (StoreRefused, FileNotFoundError) as refusal:
             # This takes permissions of its own, without which checkpoints work all the same.
             logger.warning("unfinished uploads stay, unless the bucket has a lifecycle rule for them: %s", refusal)
 
@@ -245,15 +252,16 @@ class StorePath:
                 raise StoreRefused("the store has no conditional writes")
 
         def upload(client: Any) -> None:
-            file = S3Upload(lambda method, **arguments: in_parts._call_s3(method, arguments, client), 0)
+            file = PartUpload(lambda method, **arguments: in_parts._call(method, arguments, client), 0)
             file.begin()
             file.write(b"probe")
             file.close()
             client.rm_file(in_parts.key)
 
         trials: dict[str, Callable[[Any], None]] = {"two runs that start at the same moment may both write": overwrite}
-        if self.scheme == "s3":
-            trials[f"no checkpoint is written if a rank's share is above {ONE_REQUEST_BYTES >> 20} MiB"] = upload
+        if self._takes_parts:
+            too_large = f"no checkpoint is written if a rank's share is above {ONE_REQUEST_BYTES >> 20} MiB"
+            trials[too_large if self.scheme == "s3" else "each rank writes over one connection"] = upload
             trials["what a killed writer has uploaded stays"] = partial(self._abort_uploads, in_parts.__eq__)
         notes = []
         for consequence, trial in trials.items():
@@ -264,6 +272,10 @@ class StorePath:
             except StoreRefused as refusal:
                 notes.append(f"at {self}, {consequence}: {refusal}")
         return notes
+
+    @property
+    def _takes_parts(self) -> bool:
+        return self.scheme == "s3" or has_xml_api()
 
     def _try(self, request: Callable[[Any], T]) -> T:
         """Make a request once, with a short timeout."""
@@ -291,7 +303,7 @@ class StorePath:
 
     def _upload_parts(self, fill: Callable[[IO[bytes]], T], size: int) -> T:
         """An outage repeats only the parts that were in flight."""
-        file = S3Upload(lambda method, **arguments: self._request(partial(self._call_s3, method, arguments)), size)
+        file = PartUpload(lambda method, **arguments: self._request(partial(self._call, method, arguments)), size)
         try:
             result = fill(cast(IO[bytes], file))
             file.close()
@@ -299,7 +311,7 @@ class StorePath:
             if file.upload_id:
                 # If the store is away, the next writer aborts it.
                 with contextlib.suppress(StoreRefused):
-                    self._try(partial(self._call_s3, "abort_multipart_upload", {"UploadId": file.upload_id}))
+                    self._try(partial(self._call, "abort_multipart_upload", {"UploadId": file.upload_id}))
             raise
         return result
 
@@ -320,21 +332,24 @@ class StorePath:
             raise
         return result
 
-    def _call_s3(self, method: str, arguments: dict[str, Any], client: Any) -> Any:
+    def _call(self, method: str, arguments: dict[str, Any], client: Any) -> Any:
+        """Make a request as botocore names it."""
         bucket, _, name = self.key.partition("/")
         timeout_s = sending_s(len(arguments.get("Body", b"")))
-        return client.call_s3(method, Bucket=bucket, Key=name, timeout=timeout_s, **arguments)
+        if self.scheme == "gs":
+            return call_google(client, self.key, method, arguments, timeout_s)
+        return client.call_s3(method, Bucket=bucket, timeout=timeout_s, **({"Key": name} if name else {}), **arguments)
 
     def _abort_uploads(self, is_dead: Callable[[StorePath], bool], client: Any) -> None:
         bucket, _, prefix = f"{self.key}/".partition("/")
         after: dict[str, str] = {}
         while True:
-            page = client.call_s3("list_multipart_uploads", Bucket=bucket, Prefix=prefix, **after)
+            page = StorePath(self.scheme, bucket)._call("list_multipart_uploads", {"Prefix": prefix, **after}, client)
             for upload in page.get("Uploads", ()):
-                if is_dead(StorePath(self.scheme, f"{bucket}/{upload['Key']}")):
+                if is_dead(path := StorePath(self.scheme, f"{bucket}/{upload['Key']}")):
                     # Its writer may have just ended it.
                     with contextlib.suppress(FileNotFoundError):
-                        client.abort_mpu(bucket, upload["Key"], upload["UploadId"])
+                        path._call("abort_multipart_upload", {"UploadId": upload["UploadId"]}, client)
             if not page.get("IsTruncated"):
                 return
             after = {"KeyMarker": page.get("NextKeyMarker", ""), "UploadIdMarker": page["NextUploadIdMarker"]}

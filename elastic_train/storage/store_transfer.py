@@ -21,7 +21,7 @@ ONE_REQUEST_BYTES = 50 << 20
 """A smaller object is sent at once, which also works on a store that takes no parts."""
 
 _PARTS = 9000
-"""S3 takes 10,000, and an object may be larger than expected."""
+"""A store takes 10,000, and an object may be larger than expected."""
 _REQUESTS_PER_PIECE = 3
 """Small requests take little memory, so more of them may be in flight."""
 _GAP = 1 << 16
@@ -110,8 +110,8 @@ def _pieces_of(spans: Iterable[range], size: int) -> Iterator[range]:
         yield pending
 
 
-class S3Upload:
-    """Writes an object in parts of one size, as Cloudflare R2 demands. s3fs's own file sends one part at a time."""
+class PartUpload:
+    """Writes an object in parts of one size, as Cloudflare R2 demands. fsspec's files send one part at a time."""
 
     def __init__(self, call: Callable[..., Any], size: int) -> None:
         """

@@ -335,9 +335,9 @@ def _store(figures: Figures) -> str:
     def rates(of: Figures) -> str:
         return f"{of['parallel']:.0f} against {of['serial']:.0f} MB/s: {of['ratio']:.1f} times"
 
-    store, works = figures["store"], ("write", "verify", "load")
+    store, works = figures["store"], ("write", "write_google", "verify", "load")
     row = (f"{store['mb_per_s']:.0f} MB/s", f"{store['bytes'] / 1e9:.1f} GB", *(rates(store[work]) for work in works))
-    return table(("each connection", "file", *works), [row])
+    return table(("each connection", "file", "write", "write to `gs://`", "verify", "load"), [row])
 
 
 def _start(figures: Figures) -> str:

@@ -24,6 +24,8 @@ from elastic_train.orchestrator.addresses import ReservedPort
 from scripts.testbed.kubernetes_programs import CACHE, ClusterFailed, NoCluster, run
 
 BUCKET = "training"
+OPEN_BUCKET = "open"
+"""Once a test has created it, it takes requests without a signature, as gcsfs makes them."""
 
 _PACKAGE = "seaweedfs=4.18"
 _SERVICES = ("master", "volume", "filer", "s3")
@@ -93,8 +95,9 @@ class ObjectStore:
         keys = {"accessKey": "AWS_ACCESS_KEY_ID", "secretKey": "AWS_SECRET_ACCESS_KEY"}
         credentials = {name: self.environment[variable] for name, variable in keys.items()}
         identity = {"name": "test", "credentials": [credentials], "actions": ["Admin", "Read", "Write", "List"]}
+        anonymous = {"name": "anonymous", "actions": [f"{act}:{OPEN_BUCKET}" for act in ("Read", "Write", "List")]}
         (self._folder / "data").mkdir(parents=True, exist_ok=True)
-        (self._folder / "s3.json").write_text(json.dumps({"identities": [identity]}), encoding="utf-8")
+        (self._folder / "s3.json").write_text(json.dumps({"identities": [identity, anonymous]}), encoding="utf-8")
         command = [
             *(install(), "server", "-dir=data", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false"),
             *("-s3", "-s3.config=s3.json", "-s3.port.iceberg=0", "-s3.iam=false"),

@@ -12,7 +12,7 @@ import pytest
 
 from elastic_train.orchestrator.addresses import ReservedPort
 from elastic_train.replica.checkpoint.storage import check, writes_under_way
-from elastic_train.storage import store_client
+from elastic_train.storage import store_client, store_path, store_transfer
 from elastic_train.storage.store_path import StoreRefused, location
 from scripts.testbed.kubernetes_programs import CACHE, run
 from tests.support.checkpoints import Writer, steps_in, value_in
@@ -57,9 +57,15 @@ def bucket(tmp_path, monkeypatch):
         yield location("gs://training")
 
 
-def test_checkpoints_are_written_pruned_and_read(bucket):
+@pytest.mark.parametrize("tries_parts", [False, True])
+def test_checkpoints_are_written_pruned_and_read(bucket, monkeypatch, tries_parts):
     folder = bucket / "run"
-    folder.require(writes=True)
+    if tries_parts:
+        # The emulator then stands for a store that refuses them.
+        monkeypatch.setattr(store_path, "has_xml_api", lambda: True)
+        monkeypatch.setattr(store_transfer, "ONE_REQUEST_BYTES", LARGE // 2)
+        monkeypatch.setattr("gcsfs.retry.is_retriable", lambda error: False)
+    assert ("each rank writes over one connection" in "".join(folder.require(writes=True))) == tries_parts
     with pytest.raises(StoreRefused, match="there is no bucket missing"):
         location("gs://missing/run").require(writes=True)
 

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import threading
 
+import fsspec.config
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
@@ -29,7 +30,7 @@ from elastic_train.storage import store_client
 from elastic_train.storage.store_path import StoreRefused, location
 from elastic_train.tools.doctor.diagnosis import checks_of, run_checks
 from scripts.testbed.launched_run import LaunchedRun, config_path, process_of_rank
-from scripts.testbed.object_store import BUCKET
+from scripts.testbed.object_store import BUCKET, OPEN_BUCKET
 from scripts.testbed.process_tree import MarkedProcess
 from tests.support.checkpoints import Writer, newest_valid, steps_in, value_in
 from tests.support.event_logs import check_invariants, named, newest_commit
@@ -166,6 +167,29 @@ def test_a_server_that_is_away_delays_a_write_and_a_restore(folder, store, tmp_p
     assert restored[0][0].info.step in (2, 3)
     assert (steps_in(folder), store.uploads(folder.name)) == ([3, 2], [])
     assert value_in(check(folder / "step-3").path, size=2 * PART) == 3
+
+
+def test_a_real_server_takes_and_lists_the_parts_that_are_meant_for_google(store, monkeypatch):
+    """Google's XML API is S3's, and its emulators lack it."""
+    monkeypatch.delenv("STORAGE_EMULATOR_HOST", raising=False)
+    for name in ("gs", "gcs"):
+        # Otherwise the client looks for this machine's credentials, also at Google's metadata server.
+        settings = {"token": "anon", "endpoint_url": store.environment["AWS_ENDPOINT_URL"]}
+        monkeypatch.setitem(fsspec.config.conf, name, settings)
+    store.client.create_bucket(Bucket=OPEN_BUCKET)
+    for key in ("a run/dead", "a run/living", "another/dead"):
+        store.client.create_multipart_upload(Bucket=OPEN_BUCKET, Key=key)
+    folder, content = location(f"gs://{OPEN_BUCKET}/a run"), os.urandom(PART + 5)
+    store_client.renew_clients()
+    try:
+        (folder / "file").upload(lambda file: file.write(content), len(content))
+        folder.abort_uploads(lambda file: file.name == "dead")
+    finally:
+        store_client.renew_clients()
+
+    assert store.client.get_object(Bucket=OPEN_BUCKET, Key="a run/file")["Body"].read() == content
+    left = store.client.list_multipart_uploads(Bucket=OPEN_BUCKET)["Uploads"]
+    assert {upload["Key"] for upload in left} == {"a run/living", "another/dead"}
 
 
 def test_a_refusal_is_no_missing_checkpoint(folder, monkeypatch):

@@ -80,7 +80,8 @@ class KubernetesConfig:
     checkpoint is added (recovery.save_mb_per_s)."""
 
     kubeconfig: str = ""
-    """Path of the kubeconfig file; empty: the pod's own service account inside a pod, else kubectl's default."""
+    """Path of the kubeconfig file; empty: the pod's own service account inside a pod, else kubectl's default. A
+    program that it runs for credentials gets five minutes."""
 
     context: str = ""
     """Context in that file; empty: its current one."""

@@ -24,7 +24,7 @@ from elastic_train.replica.checkpoint.write_progress import WriteProgress
 from elastic_train.storage import store_client, store_path, store_transfer
 from elastic_train.storage.store_client import StoreRefused, StoreUnreachable
 from elastic_train.storage.store_path import StorePath
-from elastic_train.storage.store_transfer import WHOLE, Download, S3Upload
+from elastic_train.storage.store_transfer import WHOLE, Download, PartUpload
 from elastic_train.tools.doctor.paths import judge_store, warning
 from scripts.testbed.mock_s3 import MockS3, Refusal
 
@@ -110,7 +110,7 @@ def test_a_writer_waits_for_its_oldest_part(monkeypatch):
             seen.append(len(numbers))
 
     monkeypatch.setattr(store_transfer, "in_daemon_thread", Part)
-    S3Upload(lambda method: {"UploadId": "1"}, len(CONTENT)).write(CONTENT)
+    PartUpload(lambda method: {"UploadId": "1"}, len(CONTENT)).write(CONTENT)
 
     assert (numbers, seen) == ([1, 2, 3, 4, 5, 6], [3, 4, 5])
 
@@ -141,6 +141,44 @@ def test_a_write_that_fails_publishes_nothing(store):
     with pytest.raises(ZeroDivisionError):
         FILE.upload(fail, len(CONTENT))
     assert (store.objects, store.uploads) == ({}, {})
+
+
+@pytest.fixture
+def google(store, monkeypatch):
+    """Google's XML API takes parts as S3 does."""
+    monkeypatch.delenv("STORAGE_EMULATOR_HOST", raising=False)
+    for name in ("gs", "gcs"):
+        # Otherwise the client looks for this machine's credentials, also at Google's metadata server.
+        monkeypatch.setitem(
+            fsspec.config.conf, name, {"token": "anon", "endpoint_url": store.environment["AWS_ENDPOINT_URL"]}
+        )
+    monkeypatch.setattr("gcsfs.retry.is_retriable", lambda error: False)
+    store_client.renew_clients()
+    yield StorePath("gs", "bucket/a run/100%+é")
+    store_client.renew_clients()
+
+
+def test_google_has_parts_in_flight_together_and_an_outage_repeats_only_those(store, google):
+    together, refuse = threading.Barrier(IN_FLIGHT, timeout=END_S), refusing("part", Refusal(503, "SlowDown"), times=1)
+    store.on_request = lambda request: (
+        refuse(request) if request.part == 7 else together.wait() and None if request.part else None
+    )
+
+    google.upload(lambda file: file.write(CONTENT), len(CONTENT))
+
+    assert operations(store) == {"begin": 1, "part": 8, "complete": 1}
+    assert b"".join(store.objects[google.key]) == CONTENT
+
+
+@pytest.mark.parametrize(("operation", "status"), [("begin", 403), ("part", 404), ("complete", 400)])
+def test_what_google_does_not_take_in_parts_is_streamed(store, google, monkeypatch, operation, status):
+    streamed = io.BytesIO()
+    monkeypatch.setattr(StorePath, "_upload_stream", lambda path, fill, client: fill(streamed))
+    store.on_request = refusing(operation, Refusal(status, "Refused"))
+
+    google.upload(lambda file: file.write(CONTENT), len(CONTENT))
+
+    assert (streamed.getvalue(), store.objects, store.uploads) == (CONTENT, {}, {})
 
 
 def test_verification_has_several_ranges_in_flight(store):

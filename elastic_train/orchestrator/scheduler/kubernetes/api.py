@@ -10,10 +10,11 @@ from __future__ import annotations
 
 import copy
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any, NamedTuple, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from pydantic.alias_generators import to_camel
@@ -21,8 +22,11 @@ from pydantic.alias_generators import to_camel
 from elastic_train.config import EnvironmentProblem
 from elastic_train.config.scheduler.kubernetes_schema import KubernetesConfig
 from elastic_train.config.scheduler.kubernetes_template import WORKER
+from elastic_train.futures import in_daemon_thread
 from elastic_train.net.bounded_json import parse_json
 from elastic_train.orchestrator.scheduler.kubernetes.objects import MESH_GROUP, MESH_PLURAL, MESH_VERSION, Object
+
+T = TypeVar("T")
 
 MISSING = (
     'scheduler.kind = "kubernetes" needs the Kubernetes client, which is not installed: '
@@ -32,6 +36,8 @@ MISSING = (
 _TIMEOUT_S = (4.0, 10.0)
 """To connect, and for each piece of an answer."""
 _LOG_TIMEOUT_S = (4.0, 4.0)
+_LOGIN_S = 300.0
+"""A user may have to log in with a browser."""
 _BUSY_RETRIES = 3
 _LONGEST_PAUSE_S = 8.0
 _LOG_LINES = 5000
@@ -216,17 +222,19 @@ def _configuration(settings: KubernetesConfig, environ: Mapping[str, str]) -> An
     from kubernetes import config as kubernetes_config
 
     config: Any = kubernetes_config
-    configuration = client.Configuration()
+
+    class Configuration(client.Configuration):
+        def get_api_key_with_prefix(self, identifier: str, alias: str | None = None) -> str | None:
+            return _log_in(partial(super().get_api_key_with_prefix, identifier, alias))
+
+    configuration = Configuration()
     file = settings.kubeconfig or environ.get("KUBECONFIG", "")
     try:
         if not (settings.kubeconfig or settings.context) and "KUBERNETES_SERVICE_HOST" in environ:
             config.load_incluster_config(configuration)
         else:
-            config.load_kube_config(
-                config_file=str(Path(file).expanduser()) if file else None,
-                context=settings.context or None,
-                client_configuration=configuration,
-            )
+            path = str(Path(file).expanduser()) if file else None
+            _log_in(partial(config.load_kube_config, path, settings.context or None, configuration))
     except (config.ConfigException, OSError, ValueError, KeyError, TypeError) as error:
         raise EnvironmentProblem(
             f"the cluster's credentials cannot be read ({error}): set scheduler.kubernetes.kubeconfig and .context, "
@@ -234,6 +242,16 @@ def _configuration(settings: KubernetesConfig, environ: Mapping[str, str]) -> An
         ) from error
     configuration.retries = _retry_if_busy()
     return configuration
+
+
+def _log_in(call: Callable[[], T]) -> T:
+    """Limit the time of a call that may run a kubeconfig's program for credentials. The client would wait for ever."""
+    from kubernetes.config import ConfigException
+
+    try:
+        return in_daemon_thread(call).result(_LOGIN_S)
+    except TimeoutError:
+        raise ConfigException(f"the kubeconfig's program has given none within {_LOGIN_S:g} s") from None
 
 
 def _retry_if_busy() -> Any:

@@ -1,5 +1,7 @@
 """Jobs in a Kubernetes namespace, as its API server sees them."""
 
+import fcntl
+import json
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -403,6 +405,29 @@ def test_only_a_request_that_is_put_off_is_repeated_and_only_a_few_times(api, ma
         with pytest.raises(EnvironmentProblem, match=str(status)) as raised:
             make_queue().check()
         assert (10 - failure.times, is_outage(raised.value)) == (attempts, passes)
+
+
+def test_a_program_for_credentials_that_hangs_is_given_up(api, tmp_path, monkeypatch):
+    status = {"token": api.token, "expirationTimestamp": "2000-01-01T00:00:00Z"}
+    version = "client.authentication.k8s.io/v1"
+    (answer := tmp_path / "answer").write_text(
+        json.dumps({"apiVersion": version, "kind": "ExecCredential", "status": status})
+    )
+    content = json.loads((file := api.kubeconfig(tmp_path / "kubeconfig")).read_text())
+    for user in content["users"]:
+        user["user"] = {"exec": {"apiVersion": version, "command": "flock", "args": [str(answer), "cat", str(answer)]}}
+    file.write_text(json.dumps(content))
+    settings = KubernetesConfig(image="image:1", namespace="train", kubeconfig=str(file), context="here")
+    client = kubernetes_api.KubernetesApi(settings, {})
+    assert client.list_pods("a=b") == []
+
+    monkeypatch.setattr(kubernetes_api, "_LOGIN_S", 0.05)
+    with answer.open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        with pytest.raises(kubernetes_api.ApiFailed, match=r"could not be renewed: .* given none within 0\.05 s"):
+            client.list_pods("a=b")
+        with pytest.raises(EnvironmentProblem, match=r"cannot be read .* given none within"):
+            kubernetes_api.KubernetesApi(settings, {})
 
 
 def test_nothing_global_of_the_client_is_changed(make_queue):
