@@ -5,15 +5,20 @@ It runs below a helper process. So it ends with its caller however that ends, an
 
 from __future__ import annotations
 
+import os
 import shutil
 import signal
 import subprocess
 from collections.abc import Mapping, Sequence
 
+import psutil
+
+from elastic_train import runtime
 from elastic_train.config.errors import WARNING
 from elastic_train.helper_process import Helper, Parent
 
 _LONGEST_OUTPUT = 300
+_POLL_S = 0.2
 
 
 class CommandFailed(Exception):
@@ -40,9 +45,13 @@ class SiteCommand:
     def __exit__(self, *_: object) -> None:
         self._helper.close()
 
-    def run(self, timeout_s: float, standard_input: bytes = b"") -> None:
-        """Wait for the command's end, or raise CommandFailed with its last line of output."""
-        self._helper.send(self._words, standard_input, timeout_s)
+    def run(self, timeout_s: float, standard_input: bytes = b"", *, awaits_background: bool = False) -> None:
+        """Wait for the command's end, or raise CommandFailed with its last line of output.
+
+        Args:
+            awaits_background: also wait for the processes that it leaves behind, as ``mail`` leaves ``sendmail``.
+        """
+        self._helper.send(self._words, standard_input, timeout_s, awaits_background)
         failure = self._helper.receive()
         # This waits for the last of the output.
         self._helper.close()
@@ -57,10 +66,13 @@ def missing_program_notes(key: str, words: Sequence[str]) -> list[str]:
     return [f"{WARNING}{key} begins with {words[0]!r}, and there is no such program here"]
 
 
-def execute(parent: Parent, words: Sequence[str], standard_input: bytes, timeout_s: float) -> str:
+def execute(
+    parent: Parent, words: Sequence[str], standard_input: bytes, timeout_s: float, awaits_background: bool
+) -> str:
     """In the helper: return how the command has failed; empty if it has not."""
     # A remote host's processes block SIGTERM, which `timeout` and the like rely on.
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    deadline = runtime.monotonic() + timeout_s
     try:
         process = subprocess.Popen(words, stdin=subprocess.PIPE)
         # Unlike ``subprocess.run``, this does not wait for a killed process, which a GPU's driver may hold for ever.
@@ -71,4 +83,18 @@ def execute(parent: Parent, words: Sequence[str], standard_input: bytes, timeout
         return f"cannot be started ({getattr(error, 'strerror', None) or error})"
     if process.returncode < 0:
         return f"was killed by signal {-process.returncode}"
-    return f"has ended with exit code {process.returncode}" if process.returncode else ""
+    if process.returncode:
+        return f"has ended with exit code {process.returncode}"
+    while awaits_background and any(map(_is_left_behind, psutil.pids())):
+        if runtime.monotonic() > deadline:
+            return f"has left a process that has not ended within {timeout_s:g} s"
+        runtime.Event().wait(_POLL_S)
+    return ""
+
+
+def _is_left_behind(pid: int) -> bool:
+    """Return whether that process lives in the helper's group. In a container an orphan may stay a zombie."""
+    try:
+        return pid != os.getpid() == os.getpgid(pid) and psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
+    except (OSError, psutil.Error):
+        return False

@@ -15,6 +15,8 @@ from elastic_train.cli import caller
 from elastic_train.cli.model_commands import export_final_model
 from elastic_train.cli.suggestions import PROGRAM, command_line
 from elastic_train.config import EnvironmentProblem, Loaded, RunConfig
+from elastic_train.run_state.run_log import read_events_state
+from elastic_train.run_state.state import RunState
 from elastic_train.storage.store_path import Location
 
 if TYPE_CHECKING:
@@ -59,7 +61,7 @@ def work_on_job(
                 return JobEnd(train(job_run), job_run)
             report_finished(job_run.finished, is_scheduled=is_scheduled)
             # Its controller was killed before it could tell of the end.
-            if _complete_export(job_run.finished) or job_run.lost is not None:
+            if _has_succeeded(job_run.finished) and (_complete_export(job_run.finished) or job_run.lost is not None):
                 alert_of_end(settings, name, run_dir, "succeeded", None, click.echo)
             return JobEnd(0, job_run)
 
@@ -78,6 +80,10 @@ def job_notes(config: RunConfig, job_run: JobRun | None) -> Iterator[str]:
         return
     if job_run.previous is not None and job_run.resume is None:
         yield f"{job_run.previous} has left no checkpoint, so the run starts again at step 0"
+    if isinstance(job_run.resume, Path) and job_run.resumes_own:
+        from elastic_train.orchestrator.go_back import open_spike_notes
+
+        yield from open_spike_notes(job_run.resume, config)
     if not config.checkpoint.enable:
         yield "checkpoint.enable is false: if all processes die together, the same command loses all that they trained"
 
@@ -98,6 +104,11 @@ def report_finished(run: Location, *, is_scheduled: bool) -> None:
     click.echo(missing := f"the finished run's folder is not on this machine; to get its model: {export}")
     # A Python caller's result is read from that folder.
     caller.report(refusal=EnvironmentProblem.__name__, reason=missing)
+
+
+def _has_succeeded(run: Location) -> bool:
+    """False if only this command takes the run for finished, as it asks for fewer steps."""
+    return not isinstance(run, Path) or read_events_state(run, RunState).status == "succeeded"
 
 
 def _complete_export(run: Location) -> bool:

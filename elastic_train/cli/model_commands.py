@@ -125,7 +125,7 @@ def export_final_model(folder: Path) -> list[str]:
 def _run_and_step(location: Location, step: int | None) -> tuple[Location, int | None]:
     """Return the folder of the run that an argument names, and the step, which the URL of a checkpoint gives too."""
     from elastic_train.observe.status import named_run
-    from elastic_train.orchestrator.resume_candidates import checkpoint_folder
+    from elastic_train.orchestrator.resume_candidates import checkpoint_folder, reachable
     from elastic_train.orchestrator.store_runs import continuations, refuse_ambiguous
     from elastic_train.replica.checkpoint.storage import RUN_FILES, checkpoint_path, step_folders, step_in_name
     from elastic_train.run_state.job_record import runs_of
@@ -137,7 +137,7 @@ def _run_and_step(location: Location, step: int | None) -> tuple[Location, int |
     if isinstance(location, Path):
         runs = runs_of(named_run(location))
         return next(
-            (run for run in runs if len(runs) == 1 or has_checkpoint(checkpoint_folder(run, ""))), runs[0]
+            (run for run in runs if len(runs) == 1 or has_checkpoint(reachable(checkpoint_folder(run, "")))), runs[0]
         ), step
     location.require()
     if (named_step := step_in_name(location)) is not None:

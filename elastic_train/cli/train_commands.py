@@ -106,7 +106,13 @@ def _run(
         return work_on_job(settings, name, run_dir, resume, begin, is_scheduled=False).exit_code
 
     from elastic_train.orchestrator.auto_resume import plan_job_run
+    from elastic_train.orchestrator.store_runs import require_store
 
+    try:
+        require_store(settings.config, writes=False)
+    except StoreRefused:
+        # The plan says so in a note.
+        return begin(None)
     job_run = plan_job_run(settings.config, run_dir, resume, is_scheduled=False)
     if job_run.finished is None:
         return begin(job_run)

@@ -76,7 +76,7 @@ def run_command(words: Sequence[str], alert: Record) -> None:
     """Give an alert to a command, as a line of JSON on its input."""
     try:
         with SiteCommand(words) as command:
-            command.run(COMMAND_TIMEOUT_S, f"{json.dumps(to_json_value(alert))}\n".encode())
+            command.run(COMMAND_TIMEOUT_S, f"{json.dumps(to_json_value(alert))}\n".encode(), awaits_background=True)
     except CommandFailed as error:
         raise NotDelivered(str(error)) from None
 

@@ -329,14 +329,14 @@ def spike_message(spike: Spike, run_state: RunState) -> str:
         other_spike.checkpoint for other_spike in reversed(run_state.learning.spikes) if other_spike.checkpoint
     ):
         return f"{text}; the last good checkpoint was {path}, which checkpoint.keep_latest_k may have removed"
-    if run_state.goes_back and run_state.ended_t is None:
-        return f"{text}; if it lasts, the run goes back by itself; the last good checkpoint is {path}"
     # Without CONFIG, an earlier run's checkpoint would bring that run's settings, such as a length that is reached.
     folder = vocabulary.run_folder(run_state)
     config = [f"{folder}/config.toml"] if folder and not PurePath(path).is_relative_to(folder) else []
+    command = f"elastic-train run {shlex.join([*config, '--resume', path])}"
+    if run_state.goes_back and run_state.ended_t is None:
+        return f"{text}; if it lasts, the run goes back by itself, unless its controller ends first; by hand: {command}"
     return (
-        f"{text}; the same optimizer.lr and data may cause it again; to go back to the last good checkpoint: "
-        f"elastic-train run {shlex.join([*config, '--resume', path])}"
+        f"{text}; the same optimizer.lr and data may cause it again; to go back to the last good checkpoint: {command}"
     )
 
 

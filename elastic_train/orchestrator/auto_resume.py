@@ -127,10 +127,11 @@ def _refuse_without_lock(run_dir: Path, *, is_scheduled: bool) -> None:
         raise BeingTrained(f"{run_dir} is being trained already: stop that run first")
     if is_scheduled or job_of(run_dir) is not None or (controller := read_controller(run_dir)) is None:
         return
-    if controller.alive is None and read_events_state(run_dir, RunState).ended_t is None:
+    # Even on this machine its socket may be out of reach, as under systemd's PrivateTmp.
+    if not controller.is_gone and read_events_state(run_dir, RunState).ended_t is None:
         raise BeingTrained(
             f"{run_dir} was started on {controller.host} without --auto_resume, and may still be training: give this "
-            f"command there; or, if it has died, add --resume {run_dir} and name another --run_dir"
+            f"command there once it has ended; or, if it has died, add --resume {run_dir} and name another --run_dir"
         )
 
 
@@ -256,10 +257,13 @@ def _final_checkpoint(config: RunConfig, run: Location) -> Checkpoint | None:
 
 def _complete_log(run_dir: Path, config: RunConfig) -> None:
     """Log the end of a finished run whose controller was killed, so that no view shows it as unfinished."""
-    if read_events_state(run_dir, RunState).ended_t is not None:
+    if (run_state := read_events_state(run_dir, RunState)).ended_t is not None:
         return
     path = step_folders(checkpoint_folder(run_dir, config.checkpoint.folder))[0]
-    info, log = read_manifest(path).info, EventLog(RunFolder(run_dir).events, SystemClock())
+    # This command may merely ask for fewer steps than the run has.
+    if (info := read_manifest(path).info).step < (run_state.steps or 0):
+        return
+    log = EventLog(RunFolder(run_dir).events, SystemClock())
     last_t = RunFolder(run_dir).events.stat().st_mtime
     steps = {"outer_step": info.outer_step, "inner_step": info.step}
     log.emit("checkpoint_found", last_t, **steps, path=str(path), resumable=info.full)

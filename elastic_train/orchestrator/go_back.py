@@ -10,8 +10,10 @@ import logging
 import math
 from collections.abc import Iterator
 from itertools import pairwise
+from pathlib import Path
 
 from elastic_train.config import RunConfig
+from elastic_train.config.errors import WARNING
 from elastic_train.config.mixture import training_sources
 from elastic_train.data.mixing import names_of, tokens_to_come
 from elastic_train.data.skips import DataSkip
@@ -20,6 +22,7 @@ from elastic_train.diloco.revision import Batches
 from elastic_train.events import Record
 from elastic_train.futures import from_storage
 from elastic_train.orchestrator.restart_policy import RequestRestore
+from elastic_train.orchestrator.resume_candidates import checkpoint_folder
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.replica.checkpoint.storage import (
     Checkpoint,
@@ -29,6 +32,8 @@ from elastic_train.replica.checkpoint.storage import (
     valid_checkpoints,
 )
 from elastic_train.replica.checkpoint.unfinished import remove_folder
+from elastic_train.run_state.run_log import read_events_state
+from elastic_train.run_state.state import RunState
 from elastic_train.storage.store_path import Location, StoreRefused, location
 
 logger = logging.getLogger(__name__)
@@ -189,6 +194,22 @@ class GoBack:
             yield from (path for step, path in reversed(checkpoints) if proven < step <= last_usual)
 
         return find()
+
+
+def open_spike_notes(run_dir: Path, config: RunConfig) -> Iterator[str]:
+    """Yield a warning if that run has ended in a spike that its newest checkpoint holds. No later run watches it."""
+    learning = read_events_state(run_dir, RunState).learning
+    if not learning.spikes or (spike := learning.spikes[-1]).is_undone or not spike.checkpoint:
+        return
+    is_high = any(
+        point.loss > _HIGH * (spike.usual_loss or math.inf) for point in learning.history_of_log(None).intervals[-1:]
+    )
+    checkpoints = checkpoints_in(checkpoint_folder(run_dir, config.checkpoint.folder))
+    if is_high and any(step >= spike.inner_step for step, _ in checkpoints):
+        yield (
+            f"{WARNING}{run_dir} has ended during the spike that began at step {spike.inner_step}, and this run will "
+            f"not undo it: to go back, give --resume {spike.checkpoint} and another --run_dir"
+        )
 
 
 def samples_by_shard(checkpoint: Location) -> list[int]:

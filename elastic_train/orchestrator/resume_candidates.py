@@ -96,6 +96,13 @@ def checkpoint_folder(run_dir: Location, default_name: str) -> Location:
     return run_dir / default_name
 
 
+def reachable(folder: Location) -> Location:
+    """Return the folder, or raise StoreRefused if its store is away. Any other request would wait for the store."""
+    if isinstance(folder, StorePath):
+        folder.require()
+    return folder
+
+
 def history(resume: Location, folder_name: str) -> Iterator[StepFolder]:
     """Yield the steps and folders of the checkpoints in the history of a ``--resume`` argument, newest first.
 
@@ -166,7 +173,7 @@ def continuation_notes(checkpoint: Checkpoint, *, resumes: bool = False) -> list
             waiting.append(later)
             steps[later] = 0
             with contextlib.suppress(OSError, StoreRefused):
-                found = checkpoints_in(checkpoint_folder(later, ""))
+                found = checkpoints_in(reachable(checkpoint_folder(later, "")))
                 steps[later] = next((step for step, path in found if not resumes or is_resumable(path)), 0)
     furthest = max(steps, key=steps.__getitem__, default=None)
     if furthest is None or steps[furthest] <= checkpoint.info.step:

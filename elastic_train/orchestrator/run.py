@@ -176,7 +176,7 @@ def _check_and_run(
             addressed = dataclasses.replace(addressed, validation=dataclasses.replace(config.validation, enable=False))
         start_notes += [*address_notes, *data_notes, *folder_notes, *_code_notes(code, resume)]
         data = dataclasses.replace(data, epochs=epochs)
-        run_folder.create(config, name, folder.path, partial(_store_inputs, config, data, code, job))
+        run_folder.create(config, name, folder.path, partial(_store_inputs, config, data, code), job)
         if checkpoint is not None:
             record_continuation(checkpoint.path, folder.path)
         monarch_env.configure()
@@ -234,13 +234,9 @@ def _code_notes(code: bytes, resume: Location | None) -> Iterator[str]:
         yield f"your modules have changed, and the run goes on with today's; {earlier / CODE_FILE} has the earlier ones"
 
 
-def _store_inputs(
-    config: RunConfig, data: RunData, code: bytes, job: JobRecord | None, folder: run_folder.RunFolder
-) -> None:
+def _store_inputs(config: RunConfig, data: RunData, code: bytes, folder: run_folder.RunFolder) -> None:
     if code:
         (folder.path / CODE_FILE).write_bytes(code)
-    if job is not None:
-        job.write(folder.path)
     (folder.path / DATA_FILE).write_text(to_json(data), encoding="utf-8")
     copy_tokenizer(tokenizer_folder(config.model.hf_assets_path), folder.path / TOKENIZER)
     if data.chat_template:

@@ -16,6 +16,7 @@ from socket import gethostname
 
 from elastic_train import runtime
 from elastic_train.config import EnvironmentProblem, RunConfig, to_toml
+from elastic_train.run_state.job_record import JobRecord
 from elastic_train.storage.atomic_file import write_atomically
 
 _NOT_IN_A_NAME = re.compile(r"[^A-Za-z0-9_.-]+")
@@ -89,7 +90,11 @@ class RunFolder:
 
 
 def create(
-    config: RunConfig, name: str, run_dir: Path | None, fill: Callable[[RunFolder], object] = lambda _: None
+    config: RunConfig,
+    name: str,
+    run_dir: Path | None,
+    fill: Callable[[RunFolder], object] = lambda _: None,
+    job: JobRecord | None = None,
 ) -> RunFolder:
     """Make the run's folder, with the resolved config in it, and let ``latest`` beside it point to it.
 
@@ -99,6 +104,7 @@ def create(
         name: what the run is called, from the config file's name.
         run_dir: the folder to use; None makes ``<job.dump_folder>/<time>-<name>``.
         fill: writes the run's other first files.
+        job: the job that the run belongs to.
 
     Raises:
         EnvironmentProblem: the folder cannot be written, or holds a run already.
@@ -106,6 +112,9 @@ def create(
     folder = RunFolder(reserve(config, name, run_dir))
     try:
         existing = set(folder.path.iterdir())
+        if job is not None:
+            # First, or a kill could leave a run of no job. The next command would not look for that job on its store.
+            job.write(folder.path)
         # Create it exclusively, so that only one of two simultaneous runs gets the folder.
         folder.events.open("xb").close()
         try:
@@ -179,7 +188,7 @@ def refuse_taken(run_dir: Path | None) -> None:
 
 
 def _taken_error(path: Path) -> EnvironmentProblem:
-    return EnvironmentProblem(f"{path} holds a run already: choose another --run_dir, or go on with --auto_resume")
+    return EnvironmentProblem(f"{path} holds a run already: choose another --run_dir, or go on by run --auto_resume")
 
 
 def _unusable_error(path: Path, error: OSError) -> EnvironmentProblem:

@@ -527,6 +527,9 @@ class ReplicaSlot:
             self._hosts.segments.incarnation = incarnation
             run_attempt.barrier.add(self.slot)
             run_attempt.barrier.mark_unblocked(self.slot)
+            if self._run.config.recovery.health_check:
+                # Until its start ends. The check's own timeout may be the longer one.
+                run_attempt.barrier.mark_blocked(self.slot)
             self._run.standby_gate.on_start_began(self.slot)
             return await actor_group.start(incarnation)
 

@@ -126,7 +126,6 @@ def test_with_averaged_gradients_a_drained_replica_trains_until_its_successor_ha
     assert sampled.samples == sampled.outer_step * 2 * 2
 
 
-@pytest.mark.extended
 def test_a_drained_replica_trains_until_its_successor_has_the_state(launch: Launch) -> None:
     run = launch(CONFIG, *FLAGS, "--scheduler.kind", "process", "--debug.min_step_s", "0.2")
     wait_for_joint_commit(run)

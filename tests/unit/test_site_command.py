@@ -41,3 +41,12 @@ def test_one_that_hangs_is_ended_with_all_that_it_has_started(tmp_path):
     with pytest.raises(CommandFailed, match=r"has not ended within 0\.5 s"):
         run(sys.executable, "-S", "-c", hang, str(tmp_path), timeout_s=0.5)
     wait_until(lambda: not running())
+
+
+def test_what_it_leaves_in_the_background_can_be_awaited(tmp_path):
+    # The child delivers only once the shell has ended.
+    script = '(while kill -0 $$; do :; done; "$1" -c "import json"; echo sent > "$0") > /dev/null 2>&1 &'
+    run("sh", "-c", script, str(tmp_path / "mail"), sys.executable, awaits_background=True)
+    assert (tmp_path / "mail").read_text() == "sent\n"
+    with pytest.raises(CommandFailed, match=r"has left a process that has not ended within 2 s"):
+        run("sh", "-c", "tail -f /dev/null &", timeout_s=2, awaits_background=True)

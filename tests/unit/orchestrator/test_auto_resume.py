@@ -26,7 +26,7 @@ from elastic_train.replica.checkpoint.storage import check, step_folders, step_i
 from elastic_train.replica.checkpoint.unfinished import staging_folder
 from elastic_train.run_state.job_record import earlier_checkpoint_folders
 from elastic_train.storage.store_client import StoreUnreachable
-from elastic_train.storage.store_path import StoreRefused
+from elastic_train.storage.store_path import StorePath, StoreRefused
 
 FACTS = CheckpointInfo(step=20, outer_step=1, state_hash="a", full=True, origin={})
 
@@ -364,6 +364,58 @@ def test_a_kill_after_the_last_checkpoint_leaves_a_run_that_has_succeeded(comman
     assert (run_state.status, run_state.inner_step, run_state.checkpoint.inner_step) == ("succeeded", 40, 40)
 
 
+def test_a_command_with_too_few_steps_leaves_a_killed_run_unfinished(command, monkeypatch):
+    monkeypatch.setattr(model_commands, "write_weights", lambda run, out: out.mkdir() or [])
+    command("--training.steps", "1000", "--checkpoint.last_save_in_hf", saves=[500])
+    (command.run_dir / "logs").mkdir()
+
+    assert command() is None
+
+    assert not (command.run_dir / "hf").exists()
+    assert command("--training.steps", "1000") == ("run-2", "run")
+
+
+@pytest.mark.parametrize(("saves", "last_loss", "warns"), [([10, 30], 8, True), ([10], 8, False), ([10, 30], 3, False)])
+def test_the_next_start_warns_if_it_goes_on_from_a_spike(command, saves, last_loss, warns):
+    command(saves=saves)
+    good = command.run_dir / "checkpoint" / "step-10"
+    commit = {"event": "sync_committed", "replica": 0, "participants": [0]}
+    spike = {"event": "loss_spiked", "replica": 0, "usual_loss": 3.0, "checkpoint": str(good)}
+    log(
+        command.run_dir,
+        commit | {"seq": 1, "outer_step": 2, "inner_step": 20, "loss": 9.0},
+        spike | {"seq": 2, "outer_step": 2, "inner_step": 20, "loss": 9.0},
+        commit | {"seq": 3, "outer_step": 3, "inner_step": 30, "loss": last_loss},
+    )
+
+    assert command() == ("run-2", "run")
+
+    assert (f"will not undo it: to go back, give --resume {good} " in "".join(command.loaded.notes)) == warns
+
+
+def test_a_store_that_is_away_holds_up_no_dry_run_and_no_export(command, tmp_path, monkeypatch, capsys):
+    def is_away(folder, **_):
+        raise StoreUnreachable("503")
+
+    command(saves=[20])
+    command()
+    first = check(command.run_dir / "checkpoint" / "step-20")
+    log(
+        later := tmp_path / "run-2",
+        {"event": "run_resumed", "path": str(first.path), "inner_step": 20, "outer_step": 1},
+    )
+    record_continuation(first.path, later)
+    (later / "config.toml").write_text('[checkpoint]\nfolder = "s3://bucket/later"\n')
+    monkeypatch.setattr(StorePath, "require", is_away)
+    monkeypatch.setattr(StorePath, "_request", lambda *_: pytest.fail("this would wait"))
+
+    assert continuation_notes(first) == []
+    with pytest.raises(StoreUnreachable):
+        _run_and_step(command.run_dir, None)
+    command("--dry_run", "--checkpoint.folder", "s3://bucket/later")
+    assert "a run would not start on this machine: 503" in capsys.readouterr().out
+
+
 def test_an_export_that_a_kill_has_cut_short_is_made_once(command, monkeypatch):
     monkeypatch.setattr(model_commands, "write_weights", lambda run, out: out.mkdir() or [])
     command("--checkpoint.last_save_in_hf", saves=[40], succeeds=True)
@@ -418,6 +470,12 @@ def test_a_run_on_another_host_is_taken_over_only_if_it_holds_locks(command, cap
         assert "was started on node7 without --auto_resume" in capsys.readouterr().err
         log(command.run_dir, {"event": "run_finished", "status": "interrupted", "seq": 1})
     assert command() == ("run-2", "run")
+
+
+def test_a_living_run_without_a_lock_is_not_taken_over_although_its_socket_is_hidden(command):
+    command(saves=[10], auto=False)
+    (command.run_dir / "controller.json").write_text(json.dumps({"pid": os.getpid(), "socket": "none"}))
+    assert command(code=2) is None
 
 
 def test_a_job_waits_out_an_outage_and_calls_only_if_it_cannot_go_on(command, monkeypatch, tmp_path):

@@ -8,7 +8,8 @@ from socket import gethostname
 import pytest
 
 from elastic_train.config import EnvironmentProblem, JobConfig, RunConfig, load_config
-from elastic_train.orchestrator.run_folder import create, reserve_for_block
+from elastic_train.orchestrator.run_folder import create, holds_run, reserve_for_block
+from elastic_train.run_state.job_record import JobRecord
 
 
 def config_below(folder: Path) -> RunConfig:
@@ -18,6 +19,13 @@ def config_below(folder: Path) -> RunConfig:
 @pytest.fixture
 def stopped_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("elastic_train.orchestrator.run_folder.time.strftime", lambda form: "20260102-030405")
+
+
+def test_no_kill_can_leave_a_run_of_a_job_without_its_record(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    held = []
+    monkeypatch.setattr(JobRecord, "write", lambda job, run_dir: held.append(holds_run(run_dir)))
+    create(config_below(tmp_path), "run", None, job=JobRecord(id="a", earlier={}))
+    assert held == [False]
 
 
 def test_a_run_gets_a_folder_of_its_own(tmp_path: Path, stopped_clock: None) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from elastic_train.config import RunConfig
+from elastic_train.config.live import with_settings
 from elastic_train.data.run_data import RunData
 from elastic_train.data.sources import Source
 from elastic_train.diloco.schedule import OuterSchedule
@@ -603,13 +604,19 @@ def test_failure_is_logged_with_its_hosts_time_even_if_the_wait_for_earlier_even
     play(scenario)
 
 
-def test_the_start_has_no_timeout_while_a_replica_loads_from_a_store(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("wait", "health_check"), [(f"{CHECKPOINT_WAIT}s3://bucket/step-5", []), ("the health check of node7", ["dcgmi"])]
+)
+def test_the_start_has_no_timeout_while_a_replica_loads_from_a_store_or_is_checked(
+    tmp_path: Path, wait: str, health_check: list[str]
+) -> None:
     async def scenario() -> None:
-        scene, loaded = SlotScene(tmp_path), asyncio.Event()
+        config = with_settings(RunConfig(), {"recovery.health_check": health_check})
+        scene, loaded = SlotScene(tmp_path, config=config), asyncio.Event()
         barrier = scene.run.run_attempt.barrier
 
         async def start(incarnation: object) -> None:
-            scene.actors.emit("wait_started", what=f"{CHECKPOINT_WAIT}s3://bucket/step-5")
+            scene.actors.emit("wait_started", what=wait)
             await loaded.wait()
 
         scene.actors.start = start
