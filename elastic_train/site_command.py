@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 import psutil
 
 from elastic_train import runtime
-from elastic_train.config.errors import WARNING
+from elastic_train.config import RunConfig
 from elastic_train.helper_process import Helper, Parent
 
 _LONGEST_OUTPUT = 300
@@ -59,11 +59,17 @@ class SiteCommand:
             raise CommandFailed(f"{failure}: {self._last_line}" if self._last_line else failure)
 
 
-def missing_program_notes(key: str, words: Sequence[str]) -> list[str]:
-    """Return a warning if this machine lacks the program of that key's command."""
+def missing_program(key: str, words: Sequence[str]) -> str:
+    """Say that this machine lacks the program of that key's command; empty if it has it."""
     if not words or shutil.which(words[0]):
-        return []
-    return [f"{WARNING}{key} begins with {words[0]!r}, and there is no such program here"]
+        return ""
+    return f"{key} begins with {words[0]!r}, and there is no such program here"
+
+
+def missing_health_check(config: RunConfig) -> str:
+    """Say that no replica could pass ``recovery.health_check``; empty if one may. Other hosts have other programs."""
+    is_here = config.scheduler.is_on_this_machine
+    return missing_program("recovery.health_check", config.recovery.health_check) if is_here else ""
 
 
 def execute(

@@ -96,7 +96,7 @@ def _yield_to_other_controller() -> None:
 def report_finished(run: Location, *, is_scheduled: bool) -> None:
     """Tell the user, and a Python caller, that there is nothing left to train."""
     how_to_repeat = "change job.description" if is_scheduled else "name another --run_dir, or raise training.steps"
-    click.echo(f"{run} has trained this config to its last step: to train it again, {how_to_repeat}")
+    click.echo(f"{run} has trained its last step, whatever the config says now: to train again, {how_to_repeat}")
     if isinstance(run, Path):
         caller.report(run_dir=str(run), status="succeeded")
         return

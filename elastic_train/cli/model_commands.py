@@ -28,7 +28,8 @@ from elastic_train.storage.store_path import Location, StorePath, StoreRefused
 def export_model(run_dir: Location, to: str, out: Path, step: int | None, dtype: str | None) -> int:
     """Export the model of the run in RUN_DIR (outputs/latest): weights, config and tokenizer.
 
-    RUN_DIR may be the URL of its checkpoints. The run may still be training.
+    RUN_DIR may be the URL of its checkpoints. The run may still be training. The first folder of a job, as of
+    run --auto_resume, stands for its newest checkpoint.
     """
     ignore_write_errors()
     run, step = _run_and_step(run_dir, step)

@@ -26,7 +26,10 @@ from elastic_train.observe.terminal import printable
     "time) and wall_s.",
 )
 def list_runs(folder: Path, as_json: bool) -> int:
-    """List the runs in FOLDER (outputs), those of sweeps too, the newest last."""
+    """List the runs in FOLDER (outputs), those of sweeps too, the newest last.
+
+    The first folder of a job, as of run --auto_resume, lists all its starts.
+    """
     if not folder.is_dir() and folder != resolve_path(OUTPUTS):
         raise click.UsageError(f"{folder}: there is no such folder; name the job.dump_folder of your runs")
 
@@ -40,7 +43,10 @@ def list_runs(folder: Path, as_json: bool) -> int:
 @click.argument("run_dir", type=FOLDER, default=LATEST)
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 def status(run_dir: Path, as_json: bool) -> int:
-    """Show the status of the run in RUN_DIR (outputs/latest). For a sweep, list its runs and show the newest."""
+    """Show the status of the run in RUN_DIR (outputs/latest). For a sweep, list its runs and show the newest.
+
+    The first folder of a job, as of run --auto_resume, stands for its newest start.
+    """
     require_run(run_dir)
     if (run_dir / "sweep.json").is_file() and not as_json:
         from elastic_train.cli.run_list import show_runs

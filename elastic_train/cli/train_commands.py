@@ -163,6 +163,8 @@ def _settings_of_job(
     config: Path | None, run_dir: Path, resume: Location | None, flags: Mapping[str, str | None]
 ) -> Loaded:
     """Return a first look at the config of ``--auto_resume``. The whole of it depends on the checkpoint."""
+    from elastic_train.run_state.job_record import first_folder_of
+
     if resume is None and flags["checkpoint__load_step"] not in (None, "-1"):
         raise click.UsageError(
             f"--auto_resume would go back to that step each time: name the run with --resume {run_dir}, and give the "
@@ -171,6 +173,11 @@ def _settings_of_job(
     earlier = _stored_config([run_dir]) or _inherited_from(resume)
     source = config or (earlier if earlier is not None and earlier.is_file() else examples()[_EXAMPLE])
     settings = load_config(source, given_flags(flags), os.environ, is_users=config is not None, resumed=earlier)
+    if (first := first_folder_of(run_dir)) is not None:
+        raise click.UsageError(
+            f"{run_dir} is a later start of a job: to go on with that, give --run_dir {first}; to branch off, give "
+            f"--resume {run_dir} and another --run_dir"
+        )
     if os.path.ismount(run_dir) and not is_url(settings.config.checkpoint.folder):
         raise click.UsageError(
             f"{run_dir} is a mount point, and later starts would write beside it, to another disk: "
@@ -379,9 +386,10 @@ def _train(
     is_scheduled: bool = False,
     lost_run: Path | None = None,
 ) -> int:
-    from elastic_train.observe.alerts import alerting
+    from elastic_train.observe.alerts import alert_notes, alerting
     from elastic_train.observe.summary import summary_lines
     from elastic_train.observe.terminal import printable
+    from elastic_train.orchestrator.go_back import TROUBLES
     from elastic_train.orchestrator.run import run
 
     view = _view(loaded.config, verbose=verbose)
@@ -392,7 +400,7 @@ def _train(
         try:
             end = run(
                 loaded.config,
-                (*loaded.notes, *_site_notes(loaded)),
+                (*loaded.notes, *alert_notes(loaded)),
                 name=name,
                 run_dir=run_dir,
                 resume=resume,
@@ -416,6 +424,8 @@ def _train(
         has_checkpoint = view.run_state.checkpoint is not None or view.run_state.resumed_from is not None
         if end.status != "succeeded" and has_checkpoint and loaded.config.diloco.traits.is_resumable:
             again = command_line("run", "--resume", view.run_state.run_dir)
+            if end.cause in TROUBLES and view.run_state.learning.returns:
+                lines.append("a resume meets the same data again: lower optimizer.lr, or raise recovery.restores")
             lines.append(f"to go on: {again}" if job is None or is_scheduled else "to go on, repeat the command")
         view.conclude(lines)
     if end.status == "failed":
@@ -427,11 +437,11 @@ def _train(
 def _site_notes(loaded: Loaded) -> Iterator[str]:
     """Yield what this machine lacks for the config's hooks and health check."""
     from elastic_train.observe.alerts import alert_notes
-    from elastic_train.site_command import missing_program_notes
+    from elastic_train.site_command import missing_health_check
 
     yield from alert_notes(loaded)
-    if loaded.config.scheduler.is_on_this_machine:
-        yield from missing_program_notes("recovery.health_check", loaded.config.recovery.health_check)
+    if missing := missing_health_check(loaded.config):
+        yield f"a run would not start on this machine: {missing}"
 
 
 def _view(config: RunConfig, *, verbose: bool) -> LiveView:

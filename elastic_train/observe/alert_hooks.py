@@ -8,6 +8,7 @@ import logging
 import queue
 import threading
 import urllib.request
+from collections import deque
 from collections.abc import Callable, Sequence
 from http import HTTPStatus
 from http.client import HTTPException
@@ -42,22 +43,25 @@ class Hook:
         self._key = key
         self._deliver = deliver
         self._say = say
-        self._last_text = ""
+        self._undelivered = deque[str]()
+        """The texts of the alerts that wait, or are under way."""
         self._waiting = queue.SimpleQueue[Record | None]()
         self._thread = threading.Thread(target=self._deliver_all, name=key, daemon=True)
         self._thread.start()
 
     def send(self, alert: Record) -> None:
-        if self._waiting.qsize() < _MOST_WAITING:
-            self._last_text = alert["text"]
-            self._waiting.put(alert)
+        if len(self._undelivered) >= _MOST_WAITING:
+            logger.warning("%s: too many alerts wait; the alert was: %s", self._key, alert["text"])
+            return
+        self._undelivered.append(alert["text"])
+        self._waiting.put(alert)
 
     def close(self, within_s: float) -> None:
         """Wait at most so long for the alerts that were sent."""
         self._waiting.put(None)
         self._thread.join(within_s)
-        if self._thread.is_alive():
-            self._say(f"warning: {self._key} has not taken the last alerts in time, such as: {self._last_text}")
+        for text in self._undelivered.copy():
+            self._say(f"warning: {self._key} has not taken an alert in time: {text}")
 
     def _deliver_all(self) -> None:
         is_failing = False
@@ -66,10 +70,13 @@ class Hook:
                 self._deliver(alert)
                 is_failing = False
             except NotDelivered as error:
-                logger.warning("%s: %s; the alert was: %s", self._key, error, alert["text"])
-                if not is_failing:
-                    self._say(f"warning: an alert was not delivered, as {self._key} {error}")
+                text = f"an alert was not delivered, as {self._key} {error}; it was: {alert['text']}"
+                if is_failing:
+                    logger.warning("%s", text)
+                else:
+                    self._say(f"warning: {text}")
                 is_failing = True
+            self._undelivered.popleft()
 
 
 def run_command(words: Sequence[str], alert: Record) -> None:

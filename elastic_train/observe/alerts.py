@@ -16,6 +16,7 @@ from pathlib import Path
 
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.config import Loaded
+from elastic_train.config.errors import WARNING
 from elastic_train.config.webhook import missing_url_note
 from elastic_train.events import Record
 from elastic_train.observe import headline, messages
@@ -23,7 +24,7 @@ from elastic_train.observe.alert_hooks import Hook, post, run_command
 from elastic_train.observe.terminal import printable
 from elastic_train.run_state.records import is_drain
 from elastic_train.run_state.state import RunState
-from elastic_train.site_command import missing_program_notes
+from elastic_train.site_command import missing_program
 
 REPEATS_S = 900.0
 LAST_ALERTS_S = 20.0
@@ -216,7 +217,8 @@ def alert_of_end(
 def alert_notes(loaded: Loaded) -> Iterator[str]:
     """Yield what would keep a run on this machine from calling. It trains all the same."""
     settings = loaded.config.alerts
-    yield from missing_program_notes("alerts.command", settings.command)
+    if missing := missing_program("alerts.command", settings.command):
+        yield f"{WARNING}{missing}"
     if settings.webhook and not loaded.webhook:
         yield missing_url_note(loaded.config)
 

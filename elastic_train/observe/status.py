@@ -19,7 +19,7 @@ from elastic_train.observe.summary import CHANGES_SHOWN, INCIDENTS_SHOWN, checkp
 from elastic_train.observe.terminal import Output, make_console, printable
 from elastic_train.run_state import lineage
 from elastic_train.run_state.controller import Controller, read_controller
-from elastic_train.run_state.job_record import runs_of
+from elastic_train.run_state.job_record import first_folder_of, runs_of
 from elastic_train.run_state.records import CheckpointRecord, ReplicaView
 from elastic_train.run_state.run_log import RunLog, load_state_before_tail
 from elastic_train.run_state.state import RunState
@@ -55,6 +55,8 @@ def show(run_dir: Path, as_json: bool = False, *, console: Console | None = None
         console.print(Text("\n".join(lines), style), soft_wrap=True)
 
     lines = [*filter(None, [headline.subject(run_state)]), *table.host_lines(run_state)]
+    if (first := first_folder_of(folder)) is not None and runs_of(first)[0] != folder:
+        lines.append(printable(f"this is an earlier start of a job: {first} shows its newest state"))
     if run_state.ended_t is not None:
         say([*summary_lines(run_state), *interval_cost.lines(run_state, is_live=False)])
     else:

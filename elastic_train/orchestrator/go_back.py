@@ -40,6 +40,8 @@ logger = logging.getLogger(__name__)
 
 SPIKE = "loss_spike"
 """The cause of such a restore."""
+TROUBLES = (SPIKE, "non_finite")
+"""The causes of the restores that go back."""
 LASTING_INTERVALS = 3
 """A spike lasts if the loss is still high after so many further intervals."""
 _HIGH, _USUAL = 1.2, 1.05
@@ -86,7 +88,7 @@ class GoBack:
     async def applies_to(self, request: RequestRestore) -> bool:
         """Return whether that restore goes back before a bad stretch, and not to the newest checkpoint."""
         # One sick GPU is no reason to discard what the others have learned.
-        if not self._is_on or request.cause not in (SPIKE, "non_finite") or request.is_of_one_replica:
+        if not self._is_on or request.cause not in TROUBLES or request.is_of_one_replica:
             return False
         return await from_storage(_has_resumable, self._candidates())
 

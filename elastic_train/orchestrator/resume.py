@@ -414,7 +414,8 @@ def _staying_notes(folders: list[Location]) -> Iterator[str]:
         # The folder itself may also hold those of later runs.
         yield (
             f"{folder} keeps its checkpoints (step {steps}; {megabytes(_size(folder))}): "
-            f"checkpoint.keep_latest_k does not count them, so delete {folder / 'step-*'} once you no longer need them"
+            f"checkpoint.keep_latest_k does not count them, so delete those of {folder / 'step-*'} that you no "
+            "longer need"
         )
     if others := folders[_FOLDERS_WITH_NOTES:]:
         yield f"{len(others)} more of the earlier runs keep {megabytes(sum(map(_size, others)))} of checkpoints"

@@ -59,6 +59,7 @@ from elastic_train.replica.startup.fork_supervisor import ForkSupervisor, rank_m
 from elastic_train.replica.startup.warm_start import serving_if_slow
 from elastic_train.replica.weights.initial import find_initial_weights
 from elastic_train.run_state.job_record import JobRecord
+from elastic_train.site_command import missing_health_check
 from elastic_train.storage.relay import Relay, RelayedLines
 from elastic_train.storage.store_path import Location
 from elastic_train.system_calls import refused_call
@@ -138,6 +139,8 @@ def _check_and_run(
     _check_accelerators(config, history.latest(REPLICAS, config.orchestrator.replicas))
     check_scheduler(config)
     _check_tls(config)
+    if missing := missing_health_check(config):
+        raise EnvironmentProblem(missing)
     notes = (*notes, *require_store(config, writes=True))
     config = _with_seed(config)
     # The folder stores the config without these addresses, since it may be reused on another machine.

@@ -85,6 +85,15 @@ def runs_of(run_dir: Path) -> list[Path]:
     return [*(path for path in later if (other := job_of(path)) and other.id == job.id and _has_begun(path)), run_dir]
 
 
+def first_folder_of(run_dir: Path) -> Path | None:
+    """Return the first folder of a job if ``run_dir`` is that of a later run."""
+    name, _, number = run_dir.name.rpartition("-")
+    if not (name and number.isdigit()) or (job := job_of(run_dir)) is None:
+        return None
+    first = run_dir.with_name(name)
+    return first if (other := job_of(first)) is not None and other.id == job.id else None
+
+
 def _has_begun(run_dir: Path) -> bool:
     return any(event["event"] == "run_started" for event in each_record(run_dir / "events.jsonl"))
 

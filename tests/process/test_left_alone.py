@@ -81,6 +81,8 @@ def test_the_budget_ends_a_run_whose_data_stays_bad(launch: Launch, tmp_path: Pa
     (back,) = named(run, "run_went_back")
     assert named(run, "run_finished")[0]["cause"] == "loss_spike"
     assert "(recovery.restores = 1)" in run.tail()
+    assert "a resume meets the same data again" in run.tail()
+    assert named(run, "loss_spiked")[-1]["checkpoint"] == back["path"]
     run_state = read_run_state(run.run_dir)
     assert run_state.checkpoint.path == back["path"]
     assert check(Path(back["path"])).info.step == max(

@@ -3,7 +3,11 @@ import sys
 import psutil
 import pytest
 
+from elastic_train import cli
+from elastic_train.config import RunConfig
+from elastic_train.config.live import with_settings
 from elastic_train.site_command import CommandFailed, SiteCommand
+from elastic_train.tools.doctor.diagnosis import checks_of
 from tests.support.waiting import wait_until
 
 
@@ -50,3 +54,21 @@ def test_what_it_leaves_in_the_background_can_be_awaited(tmp_path):
     assert (tmp_path / "mail").read_text() == "sent\n"
     with pytest.raises(CommandFailed, match=r"has left a process that has not ended within 2 s"):
         run("sh", "-c", "tail -f /dev/null &", timeout_s=2, awaits_background=True)
+
+
+def test_a_missing_health_check_is_refused_before_anything_starts(tmp_path, capsys):
+    flags = ["--run_dir", str(tmp_path / "run"), "--recovery.health_check", '["no such program"]']
+    with pytest.raises(SystemExit, match="2"):
+        cli.main(["run", "llama3_tiny", *flags])
+    assert "there is no such program here" in capsys.readouterr().err
+    assert not (tmp_path / "run").exists()
+
+
+@pytest.mark.parametrize(
+    ("program", "url", "levels"), [("sh", "http://localhost/", []), ("nil", "", ["error", "warning", "warning"])]
+)
+def test_the_doctor_names_what_the_site_lacks(monkeypatch, program, url, levels):
+    monkeypatch.setenv("HOOK", url)
+    settings = {"recovery.health_check": [program], "alerts.command": [program], "alerts.webhook": "$HOOK"}
+    (check,) = (check for check in checks_of(with_settings(RunConfig(), settings)) if check.name == "site commands")
+    assert [finding.level for finding in check.examine()] == levels

@@ -94,6 +94,7 @@ def checks_of(config: RunConfig | None, *, shared_probe: SharedProbe | None = No
         ("lighthouse", lambda: machine.judge_lighthouse(config) if config else ()),
         ("ports", machine.judge_ports),
         ("environment", machine.judge_environment),
+        ("site commands", lambda: machine.judge_site_commands(config) if config else ()),
         ("compile cache", lambda: machine.judge_compile_cache(config, accelerated=bool(probe().accelerators))),
         ("scheduler", lambda: batch_system.judge_scheduler(config)),
         ("job", lambda: batch_system.judge_job(config) if config else ()),

@@ -1,4 +1,4 @@
-"""Check system calls, resource limits, /dev/shm, the clock, the environment, and this machine's addresses and ports."""
+"""Check system calls, limits, /dev/shm, the clock, the environment, the site's commands, addresses and ports."""
 
 from __future__ import annotations
 
@@ -13,11 +13,14 @@ from pathlib import Path
 
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.accelerator_limits import asks_for_accelerators
+from elastic_train.config.errors import WARNING
+from elastic_train.config.webhook import missing_url_note, without_url
 from elastic_train.machine_limits import usable_cores, usable_memory
 from elastic_train.observe import messages
 from elastic_train.orchestrator.addresses import address_of, lighthouse_problem, try_addresses, with_addresses
 from elastic_train.orchestrator.scheduler.host_worker import interface_of
 from elastic_train.process_setup import choose_temporary_folder, has_proxy
+from elastic_train.site_command import missing_health_check, missing_program
 from elastic_train.system_calls import memfd_create, refused_call
 from elastic_train.tools.doctor.finding import Finding, error, ok, warning
 
@@ -207,6 +210,16 @@ def judge_ports(ports: Path = _RANGE) -> Iterator[Finding]:
             )
         else:
             yield ok(f"{first} to {last} for connections; hosts of a run must reach each other at all of them")
+
+
+def judge_site_commands(config: RunConfig) -> Iterator[Finding]:
+    """Check that this machine has what the health check and the alerts need. Neither is tried."""
+    if missing := missing_health_check(config):
+        yield error(missing)
+    if missing := missing_program("alerts.command", config.alerts.command):
+        yield warning(missing)
+    if config.alerts.webhook and not without_url(config, os.environ)[1]:
+        yield warning(missing_url_note(config).removeprefix(WARNING))
 
 
 def judge_environment(environ: Mapping[str, str] = os.environ) -> Iterator[Finding]:

@@ -181,15 +181,18 @@ def test_a_webhook_that_hangs_holds_up_neither_the_run_nor_the_command(tmp_path,
     assert (lost["kind"], "$(id)" in lost["text"], "\x1b" in lost["text"]) == ("controller_lost", True, False)
     assert lost["run_dir"] == end["run_dir"] == "/runs/night-2"
     assert (end["kind"], end["status"]) == ("end", "succeeded")
-    assert "warning: alerts.webhook has not taken the last alerts in time, such as: the run has succeeded" in said
+    missed = [f"warning: alerts.webhook has not taken an alert in time: {alert['text']}" for alert in (lost, end)]
+    assert [line for line in said if "alerts.webhook" in line] == missed
 
 
-def test_a_command_that_fails_is_reported_once():
+def test_a_command_that_fails_is_reported_once(caplog):
     said = []
     with alerting(loaded_with(command=["sh", "-c", "echo no route; exit 3"]), "x", said.append) as alerts:
         alerts.on_end("interrupted", None)
         alerts.on_end("succeeded", None)
-    assert said == ["warning: an alert was not delivered, as alerts.command has ended with exit code 3: no route"]
+    failure = "an alert was not delivered, as alerts.command has ended with exit code 3: no route; it was: the run"
+    assert [line.startswith(f"warning: {failure}") for line in said] == [True]
+    assert caplog.messages == [f"{failure} has succeeded"]
 
 
 def test_hooks_that_cannot_work_are_warned_of_at_the_start():

@@ -256,7 +256,7 @@ def test_a_finished_run_is_not_trained_again(
 
     assert ended.value.code == 0
     assert trained == ([tmp_path / "run-7-3"] if trains else [])
-    assert (f"{latest} has trained this config" in capsys.readouterr().out) != trains
+    assert (f"{latest} has trained its last step" in capsys.readouterr().out) != trains
 
 
 def log(run_dir, *events):
@@ -311,7 +311,7 @@ def test_the_same_command_starts_goes_on_and_ends(command, capsys):
     assert command(saves=[30, 40], succeeds=True) == ("run-4", "run-2")
     assert command() is None
     assert command("--dry_run") is None
-    assert capsys.readouterr().out.count("run-4 has trained this config to its last step") == 2
+    assert capsys.readouterr().out.count("run-4 has trained its last step") == 2
 
 
 def test_the_first_folder_stands_for_the_whole_job(command, tmp_path):
@@ -328,6 +328,19 @@ def test_the_first_folder_stands_for_the_whole_job(command, tmp_path):
     assert _run_and_step(tmp_path / "run", 10) == (tmp_path / "run", 10)
     command.run_dir = tmp_path / "branch"
     assert command("--resume", str(tmp_path / "run"), auto=False) == ("branch", "run-3")
+
+
+def test_a_later_folder_of_a_job_names_the_first(command, tmp_path, capsys):
+    for _ in range(3):
+        command(saves=[10])
+    for name, is_earlier in (("run", False), ("run-2", True), ("run-3", False)):
+        with pytest.raises(SystemExit, match="0"):
+            cli.main(["status", str(tmp_path / name)])
+        assert (f"{tmp_path / 'run'} shows its newest state" in capsys.readouterr().out) == is_earlier
+
+    command.run_dir = tmp_path / "run-2"
+    assert command(code=2) is None
+    assert f"give --run_dir {tmp_path / 'run'};" in capsys.readouterr().err
 
 
 def test_list_shows_all_runs_of_the_job_that_it_is_given(command, tmp_path, capsys):

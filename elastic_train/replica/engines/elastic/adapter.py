@@ -8,6 +8,7 @@ from typing import Any
 import torch
 
 from elastic_train import runtime
+from elastic_train.data.skips import skips_in
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.replica.checkpoint.retention import spare
 from elastic_train.replica.checkpoint.storage import checkpoints_in, is_resumable, run_files
@@ -54,6 +55,9 @@ class LoopAdapter:
 
     def checkpoint_until(self, outer_step: int) -> str | None:
         incarnation, last_step = self._context.incarnation, self._context.schedule.start(outer_step)
+        if (resume := incarnation.resume) is not None and incarnation.skips != skips_in(resume.info.origin):
+            # The run has gone back to it, and would do so again.
+            last_step = max(last_step, resume.info.step)
         own = checkpoints_in(self._context.checkpoint_folder)
         # The losses that a checkpoint stores reach back before it, and so may a rise.
         checkpoints = [*own, *incarnation.earlier_checkpoints]

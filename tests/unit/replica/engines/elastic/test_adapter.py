@@ -10,6 +10,7 @@ import torch
 
 from elastic_train.data.owners import ShardOwners
 from elastic_train.data.position import PositionTable, ShardPosition
+from elastic_train.data.skips import DataSkip
 from elastic_train.diloco.revision import Revision
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.peer_ckpt.snapshot import Snapshot
@@ -133,6 +134,9 @@ def test_the_last_good_checkpoint_is_resumable_and_not_later(tmp_path: Path) -> 
 
     assert [hooks.checkpoint_until(step) for step in (3, 4, 5)] == [str(resumed.path), str(good.path), str(good.path)]
     assert [hooks.checkpoint_until(step) for step in (0, 1)] == [None, str(older.path)]
+    for skips, proven in (((), older), ((DataSkip((0,), (8,)),), resumed)):
+        hooks = make_adapter(earlier_checkpoints=earlier, resume=resumed, skips=skips)
+        assert hooks.checkpoint_until(1) == str(proven.path)
     hooks = make_adapter()
     assert hooks.checkpoint_until(3) is None
 
