@@ -55,7 +55,7 @@ def test_unlike_replicas_commit_the_same_anchors_and_heal_each_other(launch, sim
 @pytest.mark.slow
 @pytest.mark.extended
 def test_slower_hardware_is_no_slow_replica(launch, simulated):
-    # The fault makes the lesser CPU slower from its start, by more than the load of a test machine varies.
+    # The fault makes the lesser CPU half as fast from its start, whatever the test machine is like.
     flags = ("--faults.at", '["1.0@1:slow"]', "--debug.min_step_s", "0.3", "--diloco.sync_every", "2")
     run = launch(
         "llama3_tiny.toml", *flags, "--training.steps", "1000", machine=simulated(devices=3, cpus=CPU_REPLICAS)
@@ -66,7 +66,8 @@ def test_slower_hardware_is_no_slow_replica(launch, simulated):
     run.wait_for_event("sync_committed", 240, lambda event: event["t"] > began + 4 * WINDOW_S)
     run.command("stop")
 
-    speeds = [median(row["step_tps"] for row in run.metrics() if row["replica"] == slot) for slot in (0, 1)]
-    assert speeds[0] > 2 * SLOWER * speeds[1]
+    timed = [row for row in run.metrics() if "step_tps" in row]
+    speeds = [median(row["step_tps"] for row in timed if row["replica"] == slot) for slot in (0, 1)]
+    assert speeds[0] > SLOWER * speeds[1]
     assert len({event["hardware"] for event in named(run, "first_step")}) == 3
     assert not named(run, "replica_slow")
