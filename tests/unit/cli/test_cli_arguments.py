@@ -196,9 +196,10 @@ def test_a_command_that_is_no_list_of_words_is_refused(call, config, key, value,
     assert (code, key in error, said in error) == (2, True, True), error
 
 
-def test_a_health_check_that_this_machine_lacks_is_warned_of(call, runs, config):
-    call("run", config, "--recovery.health_check", '["no-such-check"]')
-    assert any("recovery.health_check begins with 'no-such-check'" in note for note in runs[0].notes)
+def test_a_dry_run_warns_of_a_health_check_that_this_machine_lacks(call, config):
+    code, plan, _ = call("run", config, "--dry_run", "--recovery.health_check", '["no-such-check"]')
+    assert code == 0
+    assert "would not start on this machine: recovery.health_check begins with 'no-such-check'" in plan
 
 
 def test_notes_reach_the_run(call, config, runs, monkeypatch):

@@ -136,7 +136,7 @@ def test_the_advice_to_delete_spares_later_runs(run):
     later = run("step", 200, after=URL)
 
     assert (
-        f"delete {URL}/step-* "
+        f"delete those of {URL}/step-* "
         in resume.resume_notes(CONFIG, URL, resume.find_checkpoint(CONFIG, URL).checkpoint, ())[-1]
     )
     assert not any(folder.name.startswith("step-") for folder in (later, run("step"), run("step-size")))
