@@ -192,7 +192,8 @@ def test_a_command_that_fails_is_reported_once(caplog):
         alerts.on_end("succeeded", None)
     failure = "an alert was not delivered, as alerts.command has ended with exit code 3: no route; it was: the run"
     assert [line.startswith(f"warning: {failure}") for line in said] == [True]
-    assert caplog.messages == [f"{failure} has succeeded"]
+    # The webhook of an earlier test may still be giving up.
+    assert [line for line in caplog.messages if "alerts.command" in line] == [f"{failure} has succeeded"]
 
 
 def test_hooks_that_cannot_work_are_warned_of_at_the_start():
