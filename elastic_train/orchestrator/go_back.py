@@ -11,6 +11,7 @@ import math
 from collections.abc import Iterator
 from itertools import pairwise
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from elastic_train.config import RunConfig
 from elastic_train.config.errors import WARNING
@@ -23,7 +24,6 @@ from elastic_train.events import Record
 from elastic_train.futures import from_storage
 from elastic_train.orchestrator.restart_policy import RequestRestore
 from elastic_train.orchestrator.resume_candidates import checkpoint_folder
-from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.replica.checkpoint.storage import (
     Checkpoint,
     StepFolder,
@@ -35,6 +35,10 @@ from elastic_train.replica.checkpoint.unfinished import remove_folder
 from elastic_train.run_state.run_log import read_events_state
 from elastic_train.run_state.state import RunState
 from elastic_train.storage.store_path import Location, StoreRefused, location
+
+if TYPE_CHECKING:
+    # It imports Monarch, and the command imports this module before Monarch's variables are set.
+    from elastic_train.orchestrator.run_context import RunContext
 
 logger = logging.getLogger(__name__)
 

@@ -4,6 +4,8 @@ import json
 import os
 import shutil
 import signal
+import subprocess
+import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -558,3 +560,15 @@ def test_a_checkpoint_names_the_continuation_that_has_got_furthest(tmp_path):
     shutil.rmtree(tmp_path / "second")
     save(create_run(tmp_path / "second"), replace(FACTS, step=90))
     assert continuation_notes(first) == []
+
+
+def test_a_jobs_next_run_begins_before_monarch_is_imported(command):
+    """Monarch reads its variables once, as it is imported. With TLS, a run would otherwise reach no other host."""
+    command(saves=[10])
+    program = (
+        "import sys; from elastic_train import cli; from elastic_train.orchestrator import run;"
+        "run.run = lambda *_, **__: sys.exit(f'has monarch: {\"monarch\" in sys.modules}'); cli.main(sys.argv[1:])"
+    )
+    words = ["run", str(command.config), "--run_dir", str(command.run_dir), "--auto_resume"]
+    ended = subprocess.run([sys.executable, "-c", program, *words], capture_output=True, text=True, check=False)
+    assert "has monarch: False" in ended.stderr
