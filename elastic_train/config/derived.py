@@ -18,6 +18,11 @@ DTYPE_BYTES = {"float32": 4, "bfloat16": 2}
 OUTER_BYTES = 4
 """Anchor, momentum and everything else of the outer sync are float32."""
 
+ACCELERATOR_TFLOPS = 300
+"""Assumed training throughput of one accelerator: an MFU of 30 % on an H100."""
+FLOAT32_TFLOPS = 50
+"""Assumed for products in float32: three quarters of an H100's peak."""
+
 MAX_DONORS = 8
 """Of one joiner. Its ranks pass an offer on in a broadcast of fixed length."""
 PIECE_BYTES = 1 << 30

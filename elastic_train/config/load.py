@@ -227,22 +227,20 @@ def _build_checked(
         problems.append(Problem((_HOSTS,), str(error)))
     weights = sizes_from_weights(config, chosen, resumed or {})
     problems += weights.problems
-    as_given = config
     alpha = choose_merge_alpha(config.diloco, given, resumed)
     notes = [*(_adjustment_note(change) for change in adjusted if change.reason), *alpha.notes, *weights.notes]
     notes += [f"{key} is ignored, because {reason}" for key, reason in ignored_keys.items()]
     final = {key: Setting(value, key) for key, value in (values | alpha.values | weights.values).items()}
-    config, _ = _build({**given, **final})
-    if config is not None and not unbuildable(config):
-        vocabulary = vocabulary_from_tokenizer(config)
+    sized, _ = _build({**given, **final})
+    if sized is not None and not unbuildable(sized):
+        vocabulary = vocabulary_from_tokenizer(sized)
         problems += vocabulary.problems
         notes += vocabulary.notes
         if vocabulary.values:
             final |= {key: Setting(value, key) for key, value in vocabulary.values.items()}
-            config, _ = _build({**given, **final})
-    sized = config or as_given
-    ranks = replace(as_given.orchestrator, procs_per_replica=sized.orchestrator.procs_per_replica)
-    outer = outer_settings(replace(as_given, model=sized.model, orchestrator=ranks), given, resumed)
+            sized, _ = _build({**given, **final})
+    # Last, as the choice depends on the model's sizes and on the ranks.
+    outer = outer_settings(sized or config, given, resumed)
     final |= {key: Setting(value, key) for key, value in outer.values.items()}
     config, wrong = _build({**given, **final})
     wrong += _beyond_limits(final)

@@ -13,7 +13,7 @@ from dataclasses import replace
 from itertools import pairwise
 from typing import Any, NamedTuple
 
-from elastic_train.config.derived import tokens_of_step
+from elastic_train.config.derived import ACCELERATOR_TFLOPS, FLOAT32_TFLOPS, tokens_of_step
 from elastic_train.config.diloco_schema import DilocoConfig
 from elastic_train.config.engines import OuterStateKind
 from elastic_train.config.keys import keys, value_of, value_text
@@ -46,9 +46,9 @@ _ISOTROPIC_GAIN = 1.5
 _LEAST_ISOTROPIC_SYNCS = 30
 _MOST_ISOTROPIC_TIME = 0.1
 """As a share of the time of training. That many more steps would lower the loss about as much."""
-_FLOAT32_SLOWDOWN, _NARROW = 6, 256
-"""Isotropic updates compute in float32, at which a GPU is that much slower than in training. But a narrower model
-trains on a CPU, or leaves a GPU mostly idle."""
+_NARROW = 256
+"""Isotropic updates compute in float32, at which a GPU is slower than in training. But a narrower model trains on a
+CPU, or leaves a GPU mostly idle."""
 _WIDEST_ISOTROPIC = 4096
 """One GPU works on a whole matrix. A larger one may need more memory than a step has freed."""
 _TOKENS_PER_EMBEDDING = 40
@@ -139,7 +139,7 @@ def _suits_isotropy(config: RunConfig, syncs: int) -> bool:
     ranks = config.orchestrator.procs_per_replica
     training = flops_per_token(shape, config.training.seq_len) * tokens / ranks
     work = syncs * orthogonalizing_flops(shape, ranks, config.diloco.fragments)
-    slowdown = 1 if shape.dim < _NARROW else _FLOAT32_SLOWDOWN
+    slowdown = 1 if shape.dim < _NARROW else ACCELERATOR_TFLOPS / FLOAT32_TFLOPS
     return slowdown * work <= _MOST_ISOTROPIC_TIME * training
 
 

@@ -80,13 +80,15 @@ class Averager:
                 run(buckets, writer.fill, exchange, use)
 
         size, border = self.bucket_numel, fragment.buffers_start
-        use = None if outer is None else writer.keep_mean if keeps_mean else partial(writer.step, outer)
-        average(partial(self._reducer.bucket, feedback=feedback), use, 0, border, size)
+        of_parameters = of_buffers = None
+        if outer is not None:
+            of_parameters = writer.keep_mean if keeps_mean else partial(writer.step, outer)
+            of_buffers = partial(writer.step, PLAIN_MEAN)
+        average(partial(self._reducer.bucket, feedback=feedback), of_parameters, 0, border, size)
         # Every rank holds the model's buffers whole, and must get the same bits for them. But each rank has its own
         # group, in which the library may add in another order.
         gathered_size = max(size // peer_group.world, 1)
-        use = None if outer is None else partial(writer.step, PLAIN_MEAN)
-        average(self._reducer.gathered_bucket, use, border, fragment.numel, gathered_size)
+        average(self._reducer.gathered_bucket, of_buffers, border, fragment.numel, gathered_size)
         if fragment.numel == 0:
             on_first_exchange()
         return writer

@@ -12,14 +12,13 @@ from dataclasses import dataclass, replace
 
 from elastic_train.config import RunConfig
 from elastic_train.config.accelerator_limits import uses_nccl_on_cuda
-from elastic_train.config.derived import tokens_of_step
+from elastic_train.config.derived import ACCELERATOR_TFLOPS, tokens_of_step
 from elastic_train.config.model.parameter_count import whole
 from elastic_train.config.model.schema import shape_of
 from elastic_train.observe import messages
 from elastic_train.tools.planning.memory import has_library_processes, share_of
 from elastic_train.tools.planning.phases import as_diloco, as_gradients
 from elastic_train.tools.planning.traffic import (
-    ACCELERATOR_TFLOPS,
     CORES,
     LINKS_GBIT_S,
     accelerated_sync_seconds,

@@ -9,7 +9,7 @@ from functools import partial
 
 from elastic_train.config import RunConfig
 from elastic_train.config.accelerator_limits import asks_for_accelerators
-from elastic_train.config.derived import tokens_of_step, whole_checkpoint_bytes
+from elastic_train.config.derived import ACCELERATOR_TFLOPS, FLOAT32_TFLOPS, tokens_of_step, whole_checkpoint_bytes
 from elastic_train.config.model.parameter_count import active, total
 from elastic_train.config.model.schema import is_wrapped, model_title, shape_of
 from elastic_train.config.parallelism import compiles_model, machine_problem
@@ -33,10 +33,8 @@ from elastic_train.tools.planning.memory import (
 )
 from elastic_train.tools.planning.phases import phases_of
 from elastic_train.tools.planning.traffic import (
-    ACCELERATOR_TFLOPS,
     BUS_GB_S,
     CORES,
-    FLOAT32_TFLOPS,
     LINKS_GBIT_S,
     MEASURED,
     MEASURED_GRADIENTS,

@@ -9,7 +9,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from elastic_train.config import DilocoConfig, RunConfig
-from elastic_train.config.derived import OUTER_BYTES, gloo_connections, moment_bytes, tokens_of_step
+from elastic_train.config.derived import (
+    ACCELERATOR_TFLOPS,
+    FLOAT32_TFLOPS,
+    OUTER_BYTES,
+    gloo_connections,
+    moment_bytes,
+    tokens_of_step,
+)
 from elastic_train.config.model.parameter_count import flops_per_token, orthogonalizing_flops
 from elastic_train.config.model.schema import shape_of
 from elastic_train.tools.planning.memory import share_of, trained_state_bytes
@@ -20,10 +27,6 @@ _ENCODED_BYTES = {"none": 4.0, "bf16": 2.0, "int8": 1 + 4 / 128, "int4": 1 / 2 +
 
 LINKS_GBIT_S = (25, 100, 400)
 """Host link speeds for which the dry run shows times. The last is the default of ``simulate``."""
-ACCELERATOR_TFLOPS = 300
-"""Assumed training throughput of one accelerator: an MFU of 30 % on an H100."""
-FLOAT32_TFLOPS = 50
-"""Assumed for products in float32: three quarters of an H100's peak."""
 CORES = 8
 """Assumed for each rank: enough for all of gloo's connections."""
 BUS_GB_S = 40

@@ -12,12 +12,12 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, fields, replace
 
 from elastic_train.config import ConfigError, RunConfig
-from elastic_train.config.derived import inner_state_bytes
+from elastic_train.config.derived import ACCELERATOR_TFLOPS, inner_state_bytes
 from elastic_train.config.model.parameter_count import whole
 from elastic_train.config.model.schema import shape_of
 from elastic_train.observe import messages
 from elastic_train.tools.planning.averaging import ExchangeCost, all_reduce_cost, diloco_cost, gradient_cost
-from elastic_train.tools.planning.traffic import ACCELERATOR_TFLOPS, seconds, step_seconds, traffic_of
+from elastic_train.tools.planning.traffic import seconds, step_seconds, traffic_of
 
 _STORAGE_BYTES_S = 10e9
 """Of the baseline, whose hosts all write at once. ``recovery.save_mb_per_s`` is the rate of a single replica."""

@@ -129,8 +129,7 @@ class Grid:
                 "and a sweep with another --out keeps half of it"
             )
         if others := sorted({key for point in self.points for key in earlier_choices(point.config, point.left_open)}):
-            notes = [re.sub(rf", ({'|'.join(others)}) = [\d.]+", "", note) for note in notes]
-            notes = [note for note in notes if note != _OTHER_GAIN]
+            notes = [note for note in notes if not note.startswith(("chosen for", _OTHER_GAIN))]
             notes.append(f"this sweep keeps the {' and '.join(others)} that it began with; another --out chooses anew")
         if any(point.untrained_diloco for point in self.points):
             notes = [note for note in notes if not note.startswith("chosen for continuing")]

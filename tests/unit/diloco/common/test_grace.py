@@ -144,3 +144,19 @@ def test_a_window_has_one_thread_which_ends_when_it_is_replaced_or_taken_away(ra
     rank.timer.set_window(None)
 
     assert (len(rank.threads), rank.run(20, thread=0), rank.run(20, thread=1)) == (2, [], [])
+
+
+def test_work_of_all_participants_interrupts_the_window_and_does_not_start_it_anew(rank):
+    """Or a hang would cost a window for each attempt."""
+    rank.waits_elsewhere = True
+    assert rank.run(4) == [2, 4]
+    with rank.timer.computing(lambda: None):
+        assert rank.run(6) == [None] * 3
+    assert rank.run(4) == [6, 8]
+
+
+def test_a_rank_that_hangs_in_that_work_falls_silent_after_a_window(rank):
+    with rank.timer.computing(lambda: None) as on_progress:
+        assert rank.run(20) == [None] * 3
+        on_progress()
+        assert rank.run(2) == [None]
