@@ -80,7 +80,7 @@ class Trial:
     kill_every: int = 0
     """So many syncs from one kill to the next, which strikes in the middle of an interval; 0: none."""
     is_shuffled: bool = False
-    """Read token files, whose sequences are shuffled. Else the text: each document's 50 to 100 sequences in order."""
+    """Read token files, whose sequences are shuffled. Else the text, of which 16 sequences in a row stay in order."""
 
     @property
     def kills(self) -> list[str]:

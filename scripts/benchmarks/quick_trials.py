@@ -54,6 +54,7 @@ _BEST_PARALLEL = Method("data parallel", _PARALLEL | {"rate": 1.2e-2})
 _DILOCO = Method("DiLoCo", {})
 _WITH_SECOND = Method("second moment averaged", _SECOND)
 _WITH_ISOTROPIC = Method("isotropic updates", _ISOTROPIC)
+_RIVALS = (_DILOCO, _WITH_SECOND, _WITH_ISOTROPIC)
 _OF_TINY = [
     _BEST_PARALLEL,
     _DILOCO,
@@ -69,33 +70,37 @@ GROUPS: Mapping[str, tuple[Keys, Sequence[Method]]] = {
             _BEST_PARALLEL._replace(tried=[*_rates(6e-3, 1.2e-2, 2.4e-2), {"beta2": 0.95}, _LONG_MEMORY]),
             _DILOCO._replace(tried=_rates(3e-3, 6e-3, 1.2e-2)),
             _WITH_SECOND._replace(tried=_rates(6e-3, 1.2e-2)),
-            _WITH_ISOTROPIC._replace(tried=_rates(6e-3, 1.2e-2)),
+            _WITH_ISOTROPIC._replace(tried=_rates(3e-3, 6e-3, 1.2e-2)),
             Method("the same with gain 2", _ISOTROPIC | {"gain": 2}),
             Method("the same with gain 3", _ISOTROPIC | {"gain": 3}),
             Method("IsoLoCo, by an SVD of all matrices", {"isotropic": "mean", "svd": True, **_AS_IN_ISOLOCO}),
             Method("isotropic before the average", {"isotropic": "each", **_AS_IN_ISOLOCO}),
             Method("plain averaging", _PLAIN, _rates(6e-3, 1.2e-2, 2.4e-2)),
-            Method("MT-DAO", _MT_DAO),
+            Method("MT-DAO", _MT_DAO, _rates(6e-3, 1.2e-2)),
+            Method("sparse updates (SparseLoCo)", {"sparse": 128, **_PLAIN}, _rates(6e-3, 1.2e-2)),
             Method("DiLoCo with 40 % more steps", {"steps": 4200}),
         ],
     ),
-    "another seed": ({"seed": 2}, [_BEST_PARALLEL, _DILOCO, _WITH_SECOND, _WITH_ISOTROPIC]),
-    "2 replicas": ({}, [_BEST_PARALLEL, *_with({"replicas": 2}, _DILOCO, _WITH_ISOTROPIC)]),
-    "8 replicas": ({}, [_BEST_PARALLEL, *_with({"replicas": 8}, _DILOCO, _WITH_ISOTROPIC)]),
-    "an interval of 100": ({}, [_BEST_PARALLEL, *_with({"interval": 100}, _DILOCO, _WITH_ISOTROPIC)]),
-    "Muon, against AdamW's data parallel run": (
-        {},
-        [_BEST_PARALLEL, *_with({"optimizer": "Muon"}, _DILOCO, _WITH_ISOTROPIC)],
+    "another seed": ({"seed": 2}, [_BEST_PARALLEL, *_RIVALS]),
+    "2 replicas": ({}, [_BEST_PARALLEL, *_with({"replicas": 2}, *_RIVALS)]),
+    "8 replicas": ({}, [_BEST_PARALLEL, *_with({"replicas": 8}, *_RIVALS)]),
+    "an interval of 100": ({}, [_BEST_PARALLEL, *_with({"interval": 100}, *_RIVALS)]),
+    "Muon": ({"optimizer": "Muon"}, [_BEST_PARALLEL, *_RIVALS]),
+    "a trained model": (
+        {"continues": True, "steps": 300},
+        [method._replace(tried=_rates(1.5e-3, 3e-3, 6e-3)) for method in (_BEST_PARALLEL, *_with(_PLAIN, *_RIVALS))],
     ),
-    "the tiny model": (
+    "tiny, shuffled": (
         _TINY,
         [
             *_OF_TINY,
-            Method("second moment averaged outside the layers", _SECOND | {"tensors": "others"}),
             _WITH_ISOTROPIC,
+            Method("second moment averaged in the layers alone", _SECOND | {"tensors": "layers"}),
+            Method("second moment averaged outside the layers", _SECOND | {"tensors": "others"}),
+            *(Method(f"second moment averaged in {bits} bits", _SECOND | {"bits": bits}) for bits in (16, 8, 4)),
         ],
     ),
-    "the tiny model, documents in order": (_TINY | {"in_order": True}, _OF_TINY),
+    "tiny, documents in order": (_TINY | {"in_order": True}, _OF_TINY),
 }
 """The keys that the methods of each group share, and those methods. The first is the reference of the others."""
 

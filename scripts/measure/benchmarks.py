@@ -27,7 +27,7 @@ _QUALITY = "bench_quality --intervals 20 --steps 600 --set optimizer.beta2 0.987
 _COMPRESSED = f"{_QUALITY} --replicas 4 --methods ours --no_search --set diloco.compression"
 
 COMMANDS = {
-    "long": "bench_quality long --arms data_parallel,ours,not_isotropic,averaging --picture learning.png",
+    "long": "bench_quality long --picture learning.png",
     "trials": "bench_quality trials",
     "learning": f"{_QUALITY} --replicas 4 --methods data_parallel,ours,averaging,torchft",
     "int8": f"{_COMPRESSED} int8",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
-from functools import reduce
+from functools import partial, reduce
 from operator import getitem
 from typing import Any
 
@@ -21,7 +21,13 @@ _LEARNERS = {
     "ours": "elastic_train",
     "not_isotropic": "elastic_train without isotropic updates",
     "averaging": "plain averaging",
+    "eight": "elastic_train on 8 replicas",
     "torchft": "torchft's DiLoCo",
+}
+_TINY_LEARNERS = {
+    "tiny_data_parallel": "data parallel, in one process",
+    "tiny": "elastic_train",
+    "tiny_kills": "elastic_train with a kill every ten syncs",
 }
 _CONTINUERS = {
     "data_parallel": "data parallel",
@@ -74,27 +80,38 @@ def _loss_and_gap(cell: Figures) -> str:
     return _loss(cell) + (f", {gap:+.1f} %" if gap else "")
 
 
-def _long(figures: Figures) -> str:
+def _long(figures: Figures, labels: Mapping[str, str]) -> str:
     def row(name: str, arm: Figures) -> tuple[str, ...]:
-        return _LEARNERS[name], f"{arm['rate']:g}", _loss(arm), f"{arm['above_pct']:+.1f} %" if arm["above_pct"] else ""
+        return labels[name], f"{arm['rate']:g}", f"{arm['tokens'] / 1e6:.2f} M", _loss(arm), _above(arm)
 
-    header = ("method", "learning rate", "held-out loss", "above data parallel")
-    return table(header, (row(name, arm) for name, arm in figures["long"]["arms"].items()))
+    header = ("method", "learning rate", "tokens", "held-out loss", "above data parallel")
+    return table(header, (row(name, arm) for name, arm in figures["long"]["arms"].items() if name in labels))
+
+
+def _above(row: Figures) -> str:
+    return f"{row['above_pct']:+.1f} %" if row["above_pct"] else ""
 
 
 def _trials(figures: Figures) -> str:
-    groups = dict(figures["trials"]["groups"])
-    methods = table(
-        ("method", "settings tried", "lowest loss", "above data parallel"),
+    (_, methods), *others = figures["trials"]["groups"].items()
+    rows = ((row["method"], str(len(row["tried"])), f"{row['loss']:.3f}", _above(row)) for row in methods)
+    changes = {name: group[1:] for name, group in others if not name.startswith("tiny")}
+    header = ("above data parallel, with", *(row["method"] for row in changes["another seed"]))
+    return "\n\n".join(
         (
-            (row["method"], str(len(row["tried"])), f"{row['loss']:.3f}", f"{row['above_pct']:+.1f} %")
-            for row in groups.pop("small")
-        ),
+            table(("method", "settings tried", "lowest loss", "above data parallel"), rows),
+            table(header, ((name, *map(_above, group)) for name, group in changes.items())),
+        )
     )
-    gaps = {name: {row["method"]: f"{row['above_pct']:+.1f} %" for row in rows[1:]} for name, rows in groups.items()}
-    columns = list(dict.fromkeys(method for row in gaps.values() for method in row))
-    rows = ((name, *(row.get(method, "") for method in columns)) for name, row in gaps.items())
-    return f"{methods}\n\n{table(('above data parallel, with', *columns), rows)}"
+
+
+def _tiny_trials(figures: Figures) -> str:
+    groups = figures["trials"]["groups"]
+    in_order = {row["method"]: _above(row) for row in groups["tiny, documents in order"]}
+    return table(
+        ("above data parallel", "shuffled sequences", "documents in order"),
+        ((row["method"], _above(row), in_order.get(row["method"], "")) for row in groups["tiny, shuffled"][1:]),
+    )
 
 
 def _learning(figures: Figures) -> str:
@@ -399,7 +416,9 @@ def _headline(figures: Figures) -> str:
 
 _BLOCKS: Mapping[str, Callable[[Figures], str]] = {
     "headline": _headline,
-    "long": _long,
+    "long": partial(_long, labels=_LEARNERS),
+    "long_tiny": partial(_long, labels=_TINY_LEARNERS),
+    "tiny_trials": _tiny_trials,
     "trials": _trials,
     "learning": _learning,
     "variations": _variations,

@@ -20,6 +20,7 @@ from elastic_train.config import (
     SourceConfig,
     load_config,
 )
+from elastic_train.config.live import with_settings
 from elastic_train.config.mixture import training_sources
 from elastic_train.data import read_monitor
 from elastic_train.data.input_checks import check_inputs, check_tokens
@@ -373,6 +374,7 @@ def test_a_new_run_has_shards_for_its_most_replicas_unless_only_their_number_is_
 ):
     orchestrator = OrchestratorConfig(replicas=replicas, procs_per_replica=ranks, max_replicas=most)
     config = replace(mixture(root, shards=named, web=1.0, code=1.0), orchestrator=orchestrator)
+    config = with_settings(config, {"training.seq_len": 2048})
     assert [source.shards for source in pin_data(config).training] == [shards] * 2
 
 
@@ -387,11 +389,32 @@ def test_a_new_run_has_shards_for_its_most_replicas_unless_only_their_number_is_
 )
 def test_a_run_whose_batch_can_never_grow_needs_no_further_shards(root, diloco, shards):
     config = replace(
-        mixture(root, shards=64, web=1.0),
+        with_settings(mixture(root, shards=64, web=1.0), {"training.seq_len": 2048}),
         orchestrator=OrchestratorConfig(replicas=4, procs_per_replica=8),
         diloco=DilocoConfig(**diloco),
     )
     assert [source.shards for source in pin_data(config).training] == [shards]
+
+
+@pytest.mark.parametrize(
+    ("data", "flags", "shards"),
+    [
+        ({"web": 1.0}, {}, [512]),
+        ({"web": 1.0, "code": 1.0, "chat": 1.0}, {}, [172, 64, 64]),
+        ({"web": 1.0}, {"orchestrator.replicas": 5}, [515]),
+        ({"web": 1.0}, {"training.steps": 511}, [64]),
+        ({"web": 1.0}, {"training.seq_len": 1024}, [64]),
+        ({"web": 1.0, "shards": 32}, {}, [32]),
+        ({"web": 1.0, "shards": 32}, {"orchestrator.max_replicas": 8}, [32]),
+        ({"web": 1.0}, {"orchestrator.max_replicas": 4}, [64]),
+        ({"web": 1.0}, {"diloco.averaging": "gradients", "diloco.constant_batch": False}, [64]),
+    ],
+    ids=str,
+)
+def test_diloco_reads_many_documents_at_a_time_if_each_has_many_sequences(root, data, flags, shards):
+    run = {"training.steps": 512, "training.local_batch_size": 4, "training.seq_len": 64}
+    config = with_settings(mixture(root, 4, **{"shards": 64} | data), run | flags)
+    assert [source.shards for source in pin_data(config).training] == shards
 
 
 def test_a_resume_keeps_each_sources_index_and_order_and_appends_new_ones(root, tmp_path):
