@@ -13,7 +13,6 @@ from typing import Any
 import xxhash
 
 from elastic_train.config import DataLoaderConfig, EnvironmentProblem, RunConfig
-from elastic_train.config.derived import global_step_tokens
 from elastic_train.config.validation_checks import names_held_out_data
 from elastic_train.data.files.folder_listing import DataFile, size_of_all, size_text, with_samples
 from elastic_train.data.files.ranges import location_of
@@ -33,8 +32,10 @@ _SHARDS_TO_MIX = 512
 """A replica reads one document at a time in each of its shards. With few, its update fits those documents alone."""
 _LONG_SEQUENCE = 1024
 """Few documents fill many sequences of this length."""
-_LEAST_SEQUENCES_OF_A_SHARD = 16
-"""In a whole run. More shards take longer to prepare, which a shorter run would notice."""
+_LEAST_STEPS_TO_MIX = 500
+"""More shards take longer to prepare, which a shorter run would notice."""
+_LEAST_SEQUENCES_OF_A_SHARD, _BYTES_OF_A_TOKEN = 16, 4
+"""In a smaller shard, many sequences would join unrelated pieces of text."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -97,7 +98,9 @@ def pin_data(config: RunConfig, *, resumes: bool = False) -> RunData:
     folds = folds_of(config.model.hf_assets_path) if config.validation.holdout else ()
 
     def shards_of(source: Source) -> int:
-        return -(-_wanted_shards(config, source, len(data.training)) // readers) * readers
+        shards = -(-_wanted_shards(config, is_streamed=source.is_streamed) // readers) * readers
+        # A multiple suits all the same numbers of readers.
+        return shards * max(1, _shards_to_mix(config, source, len(data.training)) // shards)
 
     def pinned(source: Source) -> Source:
         return replace(with_template(pin_source(source), folder), begins_as_prompts=True)
@@ -115,26 +118,33 @@ def pin_data(config: RunConfig, *, resumes: bool = False) -> RunData:
     )
 
 
-def _wanted_shards(config: RunConfig, source: Source, sources: int) -> int:
-    """Return enough shards for the most replicas, and to mix documents, unless the user has chosen their number."""
+def _wanted_shards(config: RunConfig, *, is_streamed: bool) -> int:
+    """Return enough shards for the most replicas, unless the user has chosen only the number of shards."""
     named, orchestrator = config.training.dataloader.virtual_shards, config.orchestrator
     is_chosen = named != DataLoaderConfig().virtual_shards or config.diloco.keeps_batch_after(config.training.steps - 1)
-    can_grow = config.diloco.traits.uses_registry and orchestrator.max_replicas != orchestrator.replicas
-    if not can_grow or (is_chosen and orchestrator.max_replicas is None):
+    if not _can_grow(config) or (is_chosen and orchestrator.max_replicas is None):
         return named
     # Shards of a stream that share a file each download all of it.
-    per_reader = 1 if source.is_streamed else _SHARDS_PER_READER
-    to_mix = _SHARDS_TO_MIX // sources if not is_chosen and _dwells_on_documents(config, source) else 0
-    return max(named, to_mix, per_reader * orchestrator.most_replicas * config.data_parallel_degree)
+    per_reader = 1 if is_streamed else _SHARDS_PER_READER
+    return max(named, per_reader * orchestrator.most_replicas * config.data_parallel_degree)
 
 
-def _dwells_on_documents(config: RunConfig, source: Source) -> bool:
-    """Return whether a DiLoCo run of some length would read many sequences in a row of each document."""
+def _shards_to_mix(config: RunConfig, source: Source, sources: int) -> int:
+    """Return how many shards keep DiLoCo's replicas from reading only a few documents at a time; 0: any number."""
     training = config.training
-    if source.is_streamed or source.is_chat or source.kind == "tokens" or training.seq_len >= _LONG_SEQUENCE:
-        return False
+    is_open = training.dataloader.virtual_shards == DataLoaderConfig().virtual_shards and _can_grow(config)
+    is_text = not (source.is_streamed or source.is_chat or source.kind == "tokens")
     steps = training.steps - config.diloco.gradient_steps_of(training.steps)
-    return steps * global_step_tokens(config) >= _SHARDS_TO_MIX * _LEAST_SEQUENCES_OF_A_SHARD * training.seq_len
+    if not is_open or not is_text or training.seq_len >= _LONG_SEQUENCE or steps < _LEAST_STEPS_TO_MIX:
+        return 0
+    share = _SHARDS_TO_MIX // sources
+    if not source.is_local:
+        return share
+    return min(share, size_of_all(source.files) // (_LEAST_SEQUENCES_OF_A_SHARD * training.seq_len * _BYTES_OF_A_TOKEN))
+
+
+def _can_grow(config: RunConfig) -> bool:
+    return config.diloco.traits.uses_registry and config.orchestrator.max_replicas != config.orchestrator.replicas
 
 
 def readers_of(config: RunConfig) -> int:

@@ -132,7 +132,12 @@ def make_targets(trial: Trial, kills: Sequence[str]) -> dict[str, Target]:
     logs = {"training.dataloader.log_samples": "true"}
     calm = {**trial.flags(), **logs, "diloco.averaging": "gradients"}
     values = {
-        ONE_PROCESS: {**replace(trial, method=DATA_PARALLEL).canonical().flags(), **logs},
+        # A run that could grow would get more shards, and so other samples.
+        ONE_PROCESS: {
+            **replace(trial, method=DATA_PARALLEL).canonical().flags(),
+            **logs,
+            "orchestrator.max_replicas": "1",
+        },
         WITHOUT_KILLS: calm,
         WITH_KILLS: {**calm, **kill_flags(kills)},
     }

@@ -26,7 +26,13 @@ METHODS: Mapping[str, Mapping[str, str]] = {
     DATA_PARALLEL: _PLAIN,
     ALONE: _PLAIN,
     AVERAGING: _PLAIN,
-    TORCHFT: {"diloco.engine": "torchft", "diloco.outer_lr": "0.7", "diloco.outer_momentum": "0.9"},
+    TORCHFT: {
+        "diloco.engine": "torchft",
+        "diloco.outer_lr": "0.7",
+        "diloco.outer_momentum": "0.9",
+        # The other methods get as many by default.
+        "training.dataloader.virtual_shards": "512",
+    },
     OURS: {},
 }
 """The flags of each method."""

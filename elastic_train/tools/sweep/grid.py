@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Hashable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import product
@@ -166,7 +167,7 @@ def make_grid(path: Path, flags: Mapping[str, str], environ: Mapping[str, str]) 
         try:
             unsized = _load(path, chosen, environ, lengths.find)
             loaded = _with_sizes(unsized, sized_models)
-            to_use = _to_use(path, chosen, environ)
+            to_use = _to_use(path, chosen, environ, lengths.find)
         except ConfigError as error:
             problems |= dict.fromkeys(str(error).split("\n"))
             continue
@@ -270,9 +271,15 @@ def _can_hold_out(config: RunConfig) -> bool:
         return True
 
 
-def _to_use(path: Path, chosen: Mapping[str, str], environ: Mapping[str, str]) -> RunConfig:
+def _to_use(path: Path, chosen: Mapping[str, str], environ: Mapping[str, str], find_length: FindLength) -> RunConfig:
     lasting = {key: text for key, text in chosen.items() if not key.startswith(_TRIAL_KEYS)}
-    config = load_config(path, lasting | _WITHOUT_FAULTS, environ).config
+    load = partial(load_config, path, lasting | _WITHOUT_FAULTS, environ)
+    config = load().config
+    if config.training.epochs is not None:
+        # What a run chooses depends on its steps. A sweep that has its own length must not fail for lack of those.
+        with suppress(ConfigError, EnvironmentProblem):
+            counted = load(find_length=find_length).config
+            config = replace(config, diloco=counted.diloco, optimizer=counted.optimizer)
     return replace(config, faults=FaultsConfig())
 
 

@@ -26,7 +26,8 @@ from pathlib import Path
 
 from filelock import FileLock, Timeout
 
-from elastic_train.config import EnvironmentProblem, to_toml
+from elastic_train.config import EnvironmentProblem, RunConfig, to_toml
+from elastic_train.config.live import with_settings
 from elastic_train.events import each_record
 from elastic_train.observe.history import RunHistory
 from elastic_train.orchestrator.run_folder import point_latest
@@ -38,6 +39,8 @@ from elastic_train.tools.sweep.grid import Grid, Point
 LEAST_WINDOW = 0.1
 """Part of a run's tokens over which the training loss is averaged at least."""
 _MANIFEST = "sweep.json"
+_FORMAT = 2
+"""Of the folder. That of 0.3 names none."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -239,9 +242,11 @@ class SweepFolder:
                 raise EnvironmentProblem(f"{path} is not empty and holds no sweep: choose another --out")
             else:
                 self._write_manifest(grid)
+            is_earlier = "format" not in json.loads(self._manifest.read_bytes())
             for point in grid.points:
                 self._point_folder(point).mkdir(exist_ok=True)
-                self.config(point).write_text(to_toml(point.config), encoding="utf-8")
+                config = _with_named_shards(point.config) if is_earlier else point.config
+                self.config(point).write_text(to_toml(config), encoding="utf-8")
         except OSError as error:
             raise EnvironmentProblem(f"cannot write the sweep's folder {path}: {error.strerror}") from error
 
@@ -283,11 +288,19 @@ class SweepFolder:
 
     def _write_manifest(self, grid: Grid) -> None:
         described = {
+            "format": _FORMAT,
             "name": grid.name,
             "digest": grid.digest,
             "points": {point.name: dict(point.values) for point in grid.points},
         }
         write_atomically(self._manifest, f"{json.dumps(described, indent=2)}\n".encode())
+
+
+def _with_named_shards(config: RunConfig) -> RunConfig:
+    """Return the config of a run that adds no shards, and so reads its data in the order of 0.3."""
+    if not config.diloco.traits.uses_registry:
+        return config
+    return with_settings(config, {"orchestrator.max_replicas": config.orchestrator.replicas})
 
 
 def _has_succeeded(run_dir: Path) -> bool:

@@ -17,6 +17,7 @@ from elastic_train.config import (
     DataLoaderConfig,
     DilocoConfig,
     OrchestratorConfig,
+    RunConfig,
     SourceConfig,
     load_config,
 )
@@ -374,7 +375,6 @@ def test_a_new_run_has_shards_for_its_most_replicas_unless_only_their_number_is_
 ):
     orchestrator = OrchestratorConfig(replicas=replicas, procs_per_replica=ranks, max_replicas=most)
     config = replace(mixture(root, shards=named, web=1.0, code=1.0), orchestrator=orchestrator)
-    config = with_settings(config, {"training.seq_len": 2048})
     assert [source.shards for source in pin_data(config).training] == [shards] * 2
 
 
@@ -389,32 +389,52 @@ def test_a_new_run_has_shards_for_its_most_replicas_unless_only_their_number_is_
 )
 def test_a_run_whose_batch_can_never_grow_needs_no_further_shards(root, diloco, shards):
     config = replace(
-        with_settings(mixture(root, shards=64, web=1.0), {"training.seq_len": 2048}),
+        mixture(root, shards=64, web=1.0),
         orchestrator=OrchestratorConfig(replicas=4, procs_per_replica=8),
         diloco=DilocoConfig(**diloco),
     )
     assert [source.shards for source in pin_data(config).training] == [shards]
 
 
+def with_short_sequences(config):
+    return with_settings(config, {"training.steps": 500, "training.seq_len": 64, "orchestrator.replicas": 4})
+
+
 @pytest.mark.parametrize(
-    ("data", "flags", "shards"),
+    ("flags", "shards"),
     [
-        ({"web": 1.0}, {}, [512]),
-        ({"web": 1.0, "code": 1.0, "chat": 1.0}, {}, [172, 64, 64]),
-        ({"web": 1.0}, {"orchestrator.replicas": 5}, [515]),
-        ({"web": 1.0}, {"training.steps": 511}, [64]),
-        ({"web": 1.0}, {"training.seq_len": 1024}, [64]),
-        ({"web": 1.0, "shards": 32}, {}, [32]),
-        ({"web": 1.0, "shards": 32}, {"orchestrator.max_replicas": 8}, [32]),
-        ({"web": 1.0}, {"orchestrator.max_replicas": 4}, [64]),
-        ({"web": 1.0}, {"diloco.averaging": "gradients", "diloco.constant_batch": False}, [64]),
+        ({}, 512),
+        ({"orchestrator.replicas": 3}, 7 * 66),
+        ({"orchestrator.procs_per_replica": 4}, 2 * 192),
+        ({"training.steps": 499}, 64),
+        ({"training.seq_len": 1024}, 64),
+        ({"training.dataloader": DataLoaderConfig(virtual_shards=32), "orchestrator.max_replicas": 8}, 32),
+        ({"orchestrator.max_replicas": 4}, 64),
+        ({"diloco.averaging": "gradients", "diloco.constant_batch": False}, 64),
+        ({"diloco.averaging": "gradients", "diloco.gradient_steps": 1}, 64),
+        ({"diloco.averaging": "gradients", "diloco.gradient_steps": 1, "training.steps": 501}, 512),
+        ({"training.dataset": "c4"}, 64),
     ],
-    ids=str,
+    ids=lambda value: ",".join(value) if isinstance(value, dict) else None,
 )
-def test_diloco_reads_many_documents_at_a_time_if_each_has_many_sequences(root, data, flags, shards):
-    run = {"training.steps": 512, "training.local_batch_size": 4, "training.seq_len": 64}
-    config = with_settings(mixture(root, 4, **{"shards": 64} | data), run | flags)
-    assert [source.shards for source in pin_data(config).training] == shards
+def test_diloco_reads_many_documents_at_a_time_if_each_has_many_sequences(flags, shards):
+    config = with_settings(with_short_sequences(RunConfig()), flags)
+    assert pin_data(config).training[0].shards == shards
+
+
+@pytest.mark.parametrize(("size", "shards"), [(100_000, 64), (600_000, 128), (3_000_000, 256)])
+def test_a_text_has_only_the_shards_that_it_can_fill_and_shares_them_with_other_sources(root, tmp_path, size, shards):
+    (text := tmp_path / "a.txt").write_text("w1 w2 w3\n\n" * (size // 10))
+    WRITERS["megatron"](tmp_path / "code", [[1] * 1_000_000])
+    sources = tuple(SourceConfig(dataset=str(path)) for path in (text, tmp_path / "code.bin"))
+    config = with_short_sequences(config_of(root / "tokenizer", 4, sources=sources, dataloader=DataLoaderConfig()))
+    assert [source.shards for source in pin_data(config).training] == [shards, 64]
+
+
+def test_a_resumed_run_keeps_its_few_shards_however_long_it_becomes(tmp_path):
+    config = with_short_sequences(RunConfig())
+    data, _ = resumed(config, pin_data(with_settings(config, {"training.steps": 100})), tmp_path)
+    assert data.training[0].shards == 64
 
 
 def test_a_resume_keeps_each_sources_index_and_order_and_appends_new_ones(root, tmp_path):

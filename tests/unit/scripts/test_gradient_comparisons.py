@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from elastic_train.data.run_data import pin_data
 from scripts.bench_goodput import bench_goodput
 from scripts.benchmarks import step_time
 from scripts.benchmarks.comparisons import pop_command, timed_target
@@ -104,6 +105,7 @@ def test_one_process_has_the_batch_and_the_optimizer_of_all_replicas():
     assert (alone.orchestrator.replicas, alone.training.local_batch_size) == (1, 4 * calm.training.local_batch_size)
     assert alone.optimizer == calm.optimizer == struck.optimizer
     assert [len(config.faults.at) for config in (alone, calm, struck)] == [0, 0, 9]
+    assert {pin_data(config).training[0].shards for config in (alone, calm, struck)} == {64}
 
 
 def test_samples_may_be_drawn_again_after_a_kill():

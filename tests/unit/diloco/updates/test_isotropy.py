@@ -3,6 +3,7 @@
 import itertools
 import threading
 from dataclasses import replace
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -14,6 +15,7 @@ from elastic_train.diloco.common.peer_collectives import PeerGroup
 from elastic_train.diloco.common.reduce import Reducer
 from elastic_train.diloco.engine import SyncKind
 from elastic_train.diloco.updates import isotropy
+from elastic_train.diloco.updates.attempt import AttemptRunner
 from elastic_train.diloco.updates.buckets import Averager
 from elastic_train.diloco.updates.engine import ElasticEngine
 from elastic_train.diloco.updates.isotropy import Isotropy, probe
@@ -163,6 +165,23 @@ def test_a_result_that_is_not_finite_fails_the_attempt_and_changes_nothing(monke
 
         ((_, _, _, cause, _, _),) = run.replicas[0].sync_events.of("on_retry")
         assert "not finite" in cause
+
+
+def test_no_rank_begins_with_the_matrices_while_another_lacks_its_mean(monkeypatch):
+    """It would wait for that rank's shards for ever."""
+    take, made = AttemptRunner.take_unfinished, mock.Mock(wraps=isotropy.isotropic)
+    calls_before, other_rank = [], SimpleNamespace(all=lambda is_complete: False)
+
+    def take_unfinished(runner, attempt, replica_group):
+        calls_before.append(made.call_count)
+        return take(runner, attempt, other_rank if len(calls_before) == 1 else replica_group)
+
+    monkeypatch.setattr(AttemptRunner, "take_unfinished", take_unfinished)
+    monkeypatch.setattr(isotropy, "isotropic", made)
+    with world(1, replace(CONFIG, outer_momentum=0.6), replica_class=WithMatrices) as run:
+        Oracle(run.config).check_sync(run, run.replicas)
+
+    assert calls_before == [0, 0]
 
 
 def test_the_work_on_the_matrices_is_no_wait_for_the_peers(monkeypatch):

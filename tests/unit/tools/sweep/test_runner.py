@@ -2,6 +2,7 @@
 
 import asyncio
 import io
+import json
 import os
 import signal
 import sys
@@ -12,6 +13,7 @@ from rich.console import Console
 
 from elastic_train.cli import main
 from elastic_train.config import EnvironmentProblem, load_config
+from elastic_train.data.run_data import pin_data
 from elastic_train.events import read_all
 from elastic_train.orchestrator.run_end import RunResult
 from elastic_train.orchestrator.visible_devices import Accelerators
@@ -205,6 +207,30 @@ def test_a_sweep_says_if_its_runs_are_too_short_for_the_updates_of_the_config(in
     notes = make_grid(file, {"diloco.sync_every": intervals, "training.steps": "1000"}, {}).notes
 
     assert any("choose another diloco.isotropic_gain" in note for note in notes) == is_noted
+
+
+def test_a_length_in_epochs_is_counted_for_what_the_config_would_choose(tmp_path):
+    (text := tmp_path / "a.txt").write_text("Some words.\n\n" * 2000)
+    (file := tmp_path / "short.toml").write_text(LONG_RUN.replace("steps = 3000", f'epochs = 2, dataset = "{text}"'))
+
+    grid = make_grid(file, {"optimizer.lr": "0.01,0.02"}, {})
+
+    assert {(point.to_use.training.epochs, point.to_use.diloco.isotropic_gain) for point in grid.points} == {(2, 0)}
+    assert not any("isotropic_gain" in note for note in grid.notes)
+
+
+@pytest.mark.parametrize(("is_earlier", "shards"), [(False, 512), (True, 64)])
+def test_a_sweep_goes_on_with_the_shards_that_it_was_begun_with(is_earlier, shards, tmp_path):
+    (file := tmp_path / "long.toml").write_text(LONG_RUN)
+    grid, manifest = make_grid(file, {"diloco.outer_lr": "0.7,1"}, {}), tmp_path / "out" / "sweep.json"
+    SweepFolder(manifest.parent, grid)
+    if is_earlier:
+        manifest.write_text(json.dumps({"name": grid.name, "digest": grid.digest}))
+
+    folder = SweepFolder(manifest.parent, grid)
+
+    configs = [load_config(folder.config(point), {}, {}).config for point in grid.points]
+    assert [pin_data(config).training[0].shards for config in configs] == [shards] * 2
 
 
 def test_a_sweep_on_small_data_that_was_begun_without_evaluations_goes_on_without_them(tmp_path, grid):
