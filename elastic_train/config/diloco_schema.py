@@ -67,7 +67,7 @@ class DilocoConfig:
     outer_lr: Positive = 0.7
     """Learning rate of the outer optimizer, which is SGD on the averaged pseudo-gradient. The default holds only if
     diloco.outer_momentum is set. If neither is, the run chooses both from its replicas and its number of syncs, and
-    also diloco.outer_warmup, diloco.isotropic_gain and optimizer.beta2 unless they are set. A run from initial weights
+    also diloco.outer_warmup, diloco.isotropic_gain and optimizer.beta2 unless they are set. A run from trained weights
     then averages plainly, with 1 and no momentum. A resumed run keeps what it had."""
 
     outer_momentum: Decay = 0.9

@@ -68,7 +68,7 @@ ARMS: Mapping[str, Arm] = {
 @click.command("long", context_settings=CONTEXT)
 @arms_option(list(ARMS))
 @SEEDS
-@click.option("--steps", default=_SMALL.steps, show_default=True, type=click.IntRange(min=1))
+@click.option("--steps", default=_SMALL.steps, show_default=True, type=click.IntRange(min=1), help="Of each run.")
 @click.option("--picture", type=click.Path(path_type=Path, dir_okay=False), help="PNG to draw the curves into.")
 @RESULTS
 @OVERRIDES
@@ -82,7 +82,8 @@ def long_runs(
     overrides: tuple[tuple[str, str], ...],
     as_json: bool,
 ) -> int:
-    """Train each arm with `elastic-train run`, and print its held-out loss against data parallel training's.
+    """Train each arm with `elastic-train run`, and print its held-out loss against data parallel training's. All
+    arms with three seeds take about two hours on two cores.
 
     \b
     The small model reads shuffled token files, 2,048 tokens a step over all replicas, and syncs every 15 steps:

@@ -51,7 +51,9 @@ def numbers(context: click.Context, option: click.Parameter, text: str) -> list[
     return [click.IntRange(min=1).convert(word, option, context) for word in text.split(",")]
 
 
-SEEDS = click.option("--seeds", default="1,2,3", show_default=True, callback=numbers, metavar="N,...")
+SEEDS = click.option(
+    "--seeds", default="1,2,3", show_default=True, callback=numbers, metavar="N,...", help="One run for each."
+)
 RESULTS = click.option(
     "--results",
     default="outputs/bench_quality.jsonl",

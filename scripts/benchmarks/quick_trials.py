@@ -163,7 +163,8 @@ def quick_trials(own: list[Method], results: Path, compiled: bool, as_json: bool
     run, and so can try what the product does not have. A trial of the small model takes about seven minutes.
 
     Without a TRIAL it repeats the published ones. A TRIAL is fields of QuickTrial (scripts/benchmarks/quick_trainer.py)
-    as in an inline table of TOML. The first is the reference of the others:
+    as in an inline table of TOML. The first is the reference of the others. This compares data parallel training
+    with DiLoCo that also averages Adam's second moment, in 8 bits:
 
     \b
         bench_quality trials 'interval = 0, rate = 1.2e-2' 'moments = "second", bits = 8'

@@ -183,7 +183,7 @@ def _traffic(config: RunConfig, share: Share, on_cpu: bool) -> Iterator[str]:
         if not asks_for_accelerators(config):
             work = _by_cores(partial(_cpu_work_s, config))
             yield f"  without a GPU that takes {work}, at the rates in docs/measurements.json"
-        if after_s := cost_of(config).after_s:
+        if round(after_s := cost_of(config).after_s, 2):
             yield (
                 f"  diloco.isotropic_gain adds no bytes, but then {messages.seconds(after_s)} of work that no overlap "
                 f"hides, if the GPU multiplies float32 at {FLOAT32_TFLOPS} TFLOP/s"
