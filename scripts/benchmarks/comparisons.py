@@ -52,6 +52,7 @@ def pop_command(default: click.Command, *others: click.Command) -> click.Command
     for command in others:
         if sys.argv[1:2] == [command.name]:
             del sys.argv[1]
+            command.options_metavar = f"{command.name} [OPTIONS]"
             return command
     return default
 
