@@ -49,7 +49,9 @@ def last_readers_of_given_up_shards(run: LaunchedRun) -> set[int]:
 def test_diloco_goes_from_2_to_6_to_3_replicas_through_kills_and_a_new_interval(
     launch: Launch, flags: list[str], fragments: int
 ) -> None:
-    run = launch(CONFIG, *FLAGS, "--debug.min_step_s", "0.3", *flags)
+    # Few, so that the replicas soon come to each of them.
+    shards = ("--training.dataloader.virtual_shards", "72")
+    run = launch(CONFIG, *FLAGS, *shards, "--debug.min_step_s", "0.3", *flags)
     grow_and_shrink(run)
     # A replica reads its least-read shards first. After a kill those are its own, for as many steps as it has missed.
     while not last_readers_of_given_up_shards(run) <= {0, 1, 2}:

@@ -114,7 +114,7 @@ def test_each_token_has_its_own_label_wherever_a_document_is_cut(tmp_path, token
     (loader,) = loaders_of(config_of(tokenizer, dataset=str(write_records(tmp_path / "a.jsonl", SHAPES[shape]))))
     last = {int(text.rpartition("w")[2]) for text in SHAPES[shape]}
 
-    batches = take(loader, TOKENS // 32 + 64)
+    batches = take(loader, TOKENS // 32 + loader.sources[0].shards)
 
     pairs = {
         pair for inputs, labels in batches for pair in zip(inputs["input"][0].tolist(), labels[0].tolist(), strict=True)
@@ -135,7 +135,8 @@ def test_the_seed_and_the_epoch_choose_the_order_and_stored_runs_rely_on_it(tmp_
     tokens = WRITERS["nanogpt"](tmp_path / "b", [range(1, TOKENS)])
 
     def order(dataset, seed, skipped=0):
-        (loader,) = loaders_of(config_of(tokenizer, dataset=str(dataset), shuffle_seed=seed))
+        (loader,) = loaders_of(config_of(tokenizer, dataset=str(dataset), shuffle_seed=seed, steps=100))
+        assert loader.sources[0].shards == 64
         return xxhash.xxh3_64_hexdigest(str(inputs_of(take(loader, skipped + 100)[skipped:])).encode())[:8]
 
     assert [order(file, 0), order(file, 1), order(file, 0, TOKENS // 32)] == ["aae2615b", "24ba08b4", "acfa7e0a"]
