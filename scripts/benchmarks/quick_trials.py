@@ -48,6 +48,7 @@ _SECOND = {"moments": "second"}
 _ISOTROPIC = {"isotropic": "mean", "tensors": "layers", "gain": 1.5}
 _AS_IN_ISOLOCO = {"outer_lr": 1.2, "outer_momentum": 0.77}
 _MT_DAO = {"optimizer": "MT-DAO", "beta1": 0.99, "beta2": 0.999, "omega": 0.9, "moments": "both", **_PLAIN}
+_SPARSE = {"sparse": 128}
 _LONG_MEMORY = {"beta2": 0.997}
 _TINY = {"model": "tiny", "interval": 20, "rate": 1.2e-2}
 _BEST_PARALLEL = Method("data parallel", _PARALLEL | {"rate": 1.2e-2})
@@ -76,8 +77,9 @@ GROUPS: Mapping[str, tuple[Keys, Sequence[Method]]] = {
             Method("IsoLoCo, by an SVD of all matrices", {"isotropic": "mean", "svd": True, **_AS_IN_ISOLOCO}),
             Method("isotropic before the average", {"isotropic": "each", **_AS_IN_ISOLOCO}),
             Method("plain averaging", _PLAIN, _rates(6e-3, 1.2e-2, 2.4e-2)),
-            Method("MT-DAO", _MT_DAO, _rates(6e-3, 1.2e-2)),
-            Method("sparse updates (SparseLoCo)", {"sparse": 128, **_PLAIN}, _rates(6e-3, 1.2e-2)),
+            Method("MT-DAO", _MT_DAO, _rates(6e-3, 1.2e-2, 2.4e-2, 4.8e-2)),
+            Method("sparse updates (SparseLoCo)", _SPARSE | _PLAIN, _rates(6e-3, 1.2e-2, 2.4e-2)),
+            Method("sparse and isotropic updates", _SPARSE | _ISOTROPIC),
             Method("DiLoCo with 40 % more steps", {"steps": 4200}),
         ],
     ),

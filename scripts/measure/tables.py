@@ -89,7 +89,7 @@ def _long(figures: Figures, labels: Mapping[str, str]) -> str:
 
 
 def _above(row: Figures) -> str:
-    return f"{row['above_pct']:+.1f} %" if row["above_pct"] else ""
+    return f"{row['above_pct']:+z.1f} %" if row["above_pct"] else ""
 
 
 def _trials(figures: Figures) -> str:

@@ -25,9 +25,11 @@ def newest_valid(folder: Location) -> tuple[Checkpoint | None, list[str]]:
 
 def samples_and_steps(checkpoint: Path) -> tuple[torch.Tensor, float]:
     """Samples read of each virtual shard, and how often the inner optimizer has stepped."""
-    positions, steps = torch.zeros(64, 4, dtype=torch.int64), torch.zeros(())
+    reader = dcp.FileSystemReader(checkpoint)
+    size = reader.read_metadata().state_dict_metadata["dataloader.positions"].size
+    positions, steps = torch.zeros(size, dtype=torch.int64), torch.zeros(())
     state = {"dataloader": {"positions": positions}, "optimizer": {"state.norm.weight.step": steps}}
-    dcp.load(state, storage_reader=dcp.FileSystemReader(checkpoint), no_dist=True)
+    dcp.load(state, storage_reader=reader, no_dist=True)
     return positions[:, 3], steps.item()
 
 
