@@ -69,6 +69,7 @@ ARMS: Mapping[str, Arm] = {
 @arms_option(list(ARMS))
 @SEEDS
 @click.option("--steps", default=_SMALL.steps, show_default=True, type=click.IntRange(min=1), help="Of each run.")
+@click.option("--shuffled", "is_shuffled", is_flag=True, help="Let the tiny model read shuffled token files too.")
 @click.option("--picture", type=click.Path(path_type=Path, dir_okay=False), help="PNG to draw the curves into.")
 @RESULTS
 @OVERRIDES
@@ -77,6 +78,7 @@ def long_runs(
     arms: tuple[str, ...],
     seeds: list[int],
     steps: int,
+    is_shuffled: bool,
     picture: Path | None,
     results: Path,
     overrides: tuple[tuple[str, str], ...],
@@ -106,7 +108,13 @@ def long_runs(
     try:
         with ForkSupervisor({"OMP_NUM_THREADS": "1"}, accelerators=False):
             for name in arms:
-                trial = replace(ARMS[name].trial, steps=steps, overrides=(*ARMS[name].trial.overrides, *overrides))
+                trial = ARMS[name].trial
+                trial = replace(
+                    trial,
+                    steps=steps,
+                    overrides=(*trial.overrides, *overrides),
+                    is_shuffled=trial.is_shuffled or is_shuffled,
+                )
                 figures[name] = _figures(trial, seeds, stored)
                 click.echo(f"{name}: {figures[name]['losses']}", err=True)
     except TrialFailed as error:
@@ -127,7 +135,7 @@ def _figures(trial: Trial, seeds: Sequence[int], stored: Results) -> dict[str, A
     records = [stored.record(replace(trial, seed=seed)) for seed in seeds]
     return {
         "replicas": trial.replicas,
-        "rate": trial.rate,
+        "rate": float(trial.flags()["optimizer.lr"]),
         "losses": {seed: record["loss"] for seed, record in zip(seeds, records, strict=True)},
         "loss": round(statistics.fmean(record["loss"] for record in records), 4),
         "tokens": round(statistics.fmean(record["tokens"] for record in records)),
