@@ -92,15 +92,7 @@ def pin_data(config: RunConfig, *, resumes: bool = False) -> RunData:
     folder = tokenizer_folder(config.model.hf_assets_path)
     tokenizer = Tokenizer.read(config.model.hf_assets_path or folder)
     data, training = find_data(config, resumes=resumes), config.training
-    # Readers draw equally many samples, so they end an epoch together only with equally many shards.
-    readers = readers_of(config)
-
     folds = folds_of(config.model.hf_assets_path) if config.validation.holdout else ()
-
-    def shards_of(source: Source) -> int:
-        shards = -(-_wanted_shards(config, is_streamed=source.is_streamed) // readers) * readers
-        # A multiple suits all the same numbers of readers.
-        return shards * max(1, _shards_to_mix(config, source, len(data.training)) // shards)
 
     def pinned(source: Source) -> Source:
         return replace(with_template(pin_source(source), folder), begins_as_prompts=True)
@@ -109,7 +101,11 @@ def pin_data(config: RunConfig, *, resumes: bool = False) -> RunData:
         data,
         training=tuple(
             replace(
-                pinned(source), seed=training.shuffle_seed, shards=shards_of(source), first_readers=readers, folds=folds
+                pinned(source),
+                seed=training.shuffle_seed,
+                shards=_count_shards(config, source, len(data.training)),
+                first_readers=readers_of(config),
+                folds=folds,
             )
             for source in data.training
         ),
@@ -118,33 +114,35 @@ def pin_data(config: RunConfig, *, resumes: bool = False) -> RunData:
     )
 
 
-def _wanted_shards(config: RunConfig, *, is_streamed: bool) -> int:
-    """Return enough shards for the most replicas, unless the user has chosen only the number of shards."""
-    named, orchestrator = config.training.dataloader.virtual_shards, config.orchestrator
-    is_chosen = named != DataLoaderConfig().virtual_shards or config.diloco.keeps_batch_after(config.training.steps - 1)
-    if not _can_grow(config) or (is_chosen and orchestrator.max_replicas is None):
-        return named
-    # Shards of a stream that share a file each download all of it.
-    per_reader = 1 if is_streamed else _SHARDS_PER_READER
-    return max(named, per_reader * orchestrator.most_replicas * config.data_parallel_degree)
+def _count_shards(config: RunConfig, source: Source, sources: int) -> int:
+    """Return enough shards for the most replicas and to mix a text, unless the user has chosen their number."""
+    shards, orchestrator = config.training.dataloader.virtual_shards, config.orchestrator
+    is_default = shards == DataLoaderConfig().virtual_shards
+    can_grow = config.diloco.traits.uses_registry and orchestrator.max_replicas != orchestrator.replicas
+    is_chosen = not is_default or config.diloco.keeps_batch_after(config.training.steps - 1)
+    if can_grow and not (is_chosen and orchestrator.max_replicas is None):
+        # Shards of a stream that share a file each download all of it.
+        per_reader = 1 if source.is_streamed else _SHARDS_PER_READER
+        shards = max(shards, per_reader * orchestrator.most_replicas * config.data_parallel_degree)
+    # Readers draw equally many samples, so they end an epoch together only with equally many shards.
+    shards += -shards % readers_of(config)
+    if can_grow and is_default:
+        # A multiple suits all the same numbers of readers.
+        shards *= max(1, _shards_to_mix(config, source, sources) // shards)
+    return shards
 
 
 def _shards_to_mix(config: RunConfig, source: Source, sources: int) -> int:
     """Return how many shards keep DiLoCo's replicas from reading only a few documents at a time; 0: any number."""
     training = config.training
-    is_open = training.dataloader.virtual_shards == DataLoaderConfig().virtual_shards and _can_grow(config)
     is_text = not (source.is_streamed or source.is_chat or source.kind == "tokens")
     steps = training.steps - config.diloco.gradient_steps_of(training.steps)
-    if not is_open or not is_text or training.seq_len >= _LONG_SEQUENCE or steps < _LEAST_STEPS_TO_MIX:
+    if not is_text or training.seq_len >= _LONG_SEQUENCE or steps < _LEAST_STEPS_TO_MIX:
         return 0
     share = _SHARDS_TO_MIX // sources
     if not source.is_local:
         return share
     return min(share, size_of_all(source.files) // (_LEAST_SEQUENCES_OF_A_SHARD * training.seq_len * _BYTES_OF_A_TOKEN))
-
-
-def _can_grow(config: RunConfig) -> bool:
-    return config.diloco.traits.uses_registry and config.orchestrator.max_replicas != config.orchestrator.replicas
 
 
 def readers_of(config: RunConfig) -> int:

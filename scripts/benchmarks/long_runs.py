@@ -84,8 +84,8 @@ def long_runs(
     overrides: tuple[tuple[str, str], ...],
     as_json: bool,
 ) -> int:
-    """Train each arm with `elastic-train run`, and print its held-out loss against data parallel training's. All
-    arms with three seeds take about two hours on two cores.
+    """Train each arm with `elastic-train run`, and print its held-out loss against data parallel training's. A
+    run takes some minutes, and there is one for each arm and seed.
 
     \b
     The small model reads shuffled token files, 2,048 tokens a step over all replicas, and syncs every 15 steps:

@@ -15,6 +15,7 @@ import click
 
 from elastic_train.config import RunConfig, digest, load_config
 from elastic_train.config.derived import tokens_of_step
+from elastic_train.data.run_data import pin_data
 from elastic_train.events import Record, read_all
 from elastic_train.run_state.state import RunState
 from scripts.benchmarks.quality_models import MODELS, SEQUENCES, SMALL, WARMUP_STEPS, model_flags, token_file_flags
@@ -26,13 +27,7 @@ METHODS: Mapping[str, Mapping[str, str]] = {
     DATA_PARALLEL: _PLAIN,
     ALONE: _PLAIN,
     AVERAGING: _PLAIN,
-    TORCHFT: {
-        "diloco.engine": "torchft",
-        "diloco.outer_lr": "0.7",
-        "diloco.outer_momentum": "0.9",
-        # The other methods get as many by default.
-        "training.dataloader.virtual_shards": "512",
-    },
+    TORCHFT: {"diloco.engine": "torchft", "diloco.outer_lr": "0.7", "diloco.outer_momentum": "0.9"},
     OURS: {},
 }
 """The flags of each method."""
@@ -128,6 +123,10 @@ class Trial:
         }
         if self.is_shuffled:
             values |= {**token_file_flags(MODELS[self.flavor]), "training.shuffle_seed": self.seed}
+        if self.method == TORCHFT:
+            # Its engine adds no shards, and would read the text in a worse order than the other methods.
+            (source,) = pin_data(_config_of(replace(self, method=OURS))).training
+            values["training.dataloader.virtual_shards"] = source.shards
         return {key: str(value) for key, value in values.items()} | dict(METHODS[self.method]) | dict(self.overrides)
 
 

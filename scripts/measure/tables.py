@@ -29,6 +29,7 @@ _TINY_LEARNERS = {
     "tiny": "elastic_train",
     "tiny_kills": "elastic_train with a kill every ten syncs",
 }
+_TINY_GROUPS = ("tiny, shuffled", "tiny, documents in order")
 _CONTINUERS = {
     "data_parallel": "data parallel",
     "averaging": "plain averaging, the default for a trained model",
@@ -95,7 +96,7 @@ def _above(row: Figures) -> str:
 def _trials(figures: Figures) -> str:
     (_, methods), *others = figures["trials"]["groups"].items()
     rows = ((row["method"], str(len(row["tried"])), f"{row['loss']:.3f}", _above(row)) for row in methods)
-    changes = {name: group[1:] for name, group in others if not name.startswith("tiny")}
+    changes = {name: group[1:] for name, group in others if name not in _TINY_GROUPS}
     header = ("above data parallel, with", *(row["method"] for row in changes["another seed"]))
     return "\n\n".join(
         (
@@ -106,11 +107,11 @@ def _trials(figures: Figures) -> str:
 
 
 def _tiny_trials(figures: Figures) -> str:
-    groups = figures["trials"]["groups"]
-    in_order = {row["method"]: _above(row) for row in groups["tiny, documents in order"]}
+    shuffled, in_order = (figures["trials"]["groups"][name] for name in _TINY_GROUPS)
+    gaps = {row["method"]: _above(row) for row in in_order}
     return table(
         ("above data parallel", "shuffled sequences", "documents in order"),
-        ((row["method"], _above(row), in_order.get(row["method"], "")) for row in groups["tiny, shuffled"][1:]),
+        ((row["method"], _above(row), gaps.get(row["method"], "")) for row in shuffled[1:]),
     )
 
 

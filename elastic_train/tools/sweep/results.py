@@ -214,10 +214,16 @@ def _shares(history: RunHistory, began: float, ended: float) -> dict[str, float]
 
 def holds_sweep(path: Path, grid: Grid) -> bool:
     """Return whether a folder is that of this grid."""
+    return _read_manifest(path).get("digest") == grid.digest
+
+
+def _read_manifest(path: Path) -> dict[str, object]:
+    """Return an empty one if the folder has none that can be read."""
     try:
-        return bool(json.loads((path / _MANIFEST).read_bytes())["digest"] == grid.digest)
-    except (OSError, ValueError, KeyError, TypeError):
-        return False
+        manifest = json.loads((path / _MANIFEST).read_bytes())
+    except (OSError, ValueError):
+        return {}
+    return manifest if isinstance(manifest, dict) else {}
 
 
 class SweepFolder:
@@ -232,20 +238,19 @@ class SweepFolder:
         self._manifest = path / _MANIFEST
         try:
             path.mkdir(parents=True, exist_ok=True)
-            if self._manifest.exists():
-                if not holds_sweep(path, grid):
-                    raise EnvironmentProblem(
-                        f"{path} holds another sweep (see {_MANIFEST}): repeat that one as it was, or choose "
-                        "another --out"
-                    )
-            elif any(path.iterdir()):
-                raise EnvironmentProblem(f"{path} is not empty and holds no sweep: choose another --out")
-            else:
+            if not self._manifest.exists():
+                if any(path.iterdir()):
+                    raise EnvironmentProblem(f"{path} is not empty and holds no sweep: choose another --out")
                 self._write_manifest(grid)
-            is_earlier = "format" not in json.loads(self._manifest.read_bytes())
+            manifest = _read_manifest(path)
+            if manifest.get("digest") != grid.digest:
+                raise EnvironmentProblem(
+                    f"{path} holds another sweep (see {_MANIFEST}): repeat that one as it was, or choose another --out"
+                )
             for point in grid.points:
                 self._point_folder(point).mkdir(exist_ok=True)
-                config = _with_named_shards(point.config) if is_earlier else point.config
+                # Not in Grid.as_in_earlier_release, as the digest that 0.3 stored is of configs without this key.
+                config = point.config if "format" in manifest else _with_named_shards(point.config)
                 self.config(point).write_text(to_toml(config), encoding="utf-8")
         except OSError as error:
             raise EnvironmentProblem(f"cannot write the sweep's folder {path}: {error.strerror}") from error

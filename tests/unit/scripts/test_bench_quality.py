@@ -12,6 +12,7 @@ from elastic_train.config import load_config
 from elastic_train.config.derived import tokens_of_step
 from elastic_train.config.model.parameter_count import total
 from elastic_train.config.model.schema import shape_of
+from elastic_train.data.run_data import pin_data
 from scripts.bench_quality import best_rate, cell
 from scripts.benchmarks import quality_trials
 from scripts.benchmarks.long_runs import ARMS, long_runs
@@ -130,6 +131,13 @@ def test_each_long_run_trains_the_tokens_of_its_reference(name):
     assert tokens(ARMS[name]) == tokens(ARMS[ARMS[name].reference])
 
 
+@pytest.mark.parametrize(("replicas", "steps", "shards"), [(4, 600, 512), (4, 100, 64), (3, 600, 462)])
+def test_torchft_reads_the_shards_that_our_engine_chooses(replicas, steps, shards):
+    for method in ("ours", "torchft"):
+        flags = replace(TRIAL, method=method, replicas=replicas, steps=steps).flags()
+        assert pin_data(load_config(config_path("llama3_tiny.toml"), flags, {}).config).training[0].shards == shards
+
+
 def test_the_small_model_has_200_syncs_and_is_mostly_layers():
     config = load_config(config_path("llama3_tiny.toml"), ARMS["ours"].trial.flags(), {}).config
     shape = shape_of(config.model)
@@ -176,3 +184,20 @@ def test_long_runs_are_compared_with_their_own_reference_and_drawn(tmp_path, mon
     assert [arms[name]["above_pct"] for name in ("data_parallel", "ours", "tiny_kills")] == [0, 2, 1]
     assert arms["ours"]["curve"] == [4.04, 3.04, 2.04]
     assert (tmp_path / "curves.png").read_bytes().startswith(b"\x89PNG")
+
+
+def test_the_flags_of_long_runs_reach_each_run_and_its_figures(tmp_path, monkeypatch):
+    datasets = []
+
+    def train(trial, tokens):
+        datasets.append(trial.flags()["training.dataset"])
+        return {"loss": 4.0, "tokens": tokens, "curve": [4.0]}
+
+    monkeypatch.setattr(quality_trials, "_train", train)
+    monkeypatch.setattr("scripts.benchmarks.long_runs.ForkSupervisor", lambda *_, **__: nullcontext())
+    words = ["--results", tmp_path / "results.jsonl", "--arms", "tiny", "--shuffled", "--set", "optimizer.lr", "3e-3"]
+
+    arms = json.loads(CliRunner().invoke(long_runs, [*words, "--json"], catch_exceptions=False).stdout)["arms"]
+
+    assert [name.endswith("training.npy") for name in datasets] == [True] * 3
+    assert arms["tiny"]["rate"] == 3e-3

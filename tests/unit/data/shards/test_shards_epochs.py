@@ -111,10 +111,11 @@ def test_one_epoch_covers_nearly_all_data_with_about_one_sample_per_shard(tmp_pa
 
 @pytest.mark.parametrize("shape", ["books and posts", pytest.param("one document", marks=pytest.mark.slow)])
 def test_each_token_has_its_own_label_wherever_a_document_is_cut(tmp_path, tokenizer, shape):
-    (loader,) = loaders_of(config_of(tokenizer, dataset=str(write_records(tmp_path / "a.jsonl", SHAPES[shape]))))
+    file = write_records(tmp_path / "a.jsonl", SHAPES[shape])
+    (loader,) = loaders_of(config_of(tokenizer, dataset=str(file), steps=100))
     last = {int(text.rpartition("w")[2]) for text in SHAPES[shape]}
 
-    batches = take(loader, TOKENS // 32 + loader.sources[0].shards)
+    batches = take(loader, TOKENS // 32 + 64)
 
     pairs = {
         pair for inputs, labels in batches for pair in zip(inputs["input"][0].tolist(), labels[0].tolist(), strict=True)
