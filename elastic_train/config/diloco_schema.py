@@ -84,8 +84,8 @@ class DilocoConfig:
 
     isotropic_gain: NonNegative = 0.0
     """Above 0: in the replicas' mean update of each matrix of the layers, all singular values become about their mean
-    times this gain (IsoLoCo); try 1.5. That lowered the loss of runs with 30 syncs and more, and raised that of one
-    with 5. It sends no more bytes, but each sync computes as much as a step of Muon. A run that chooses
+    times this gain (IsoLoCo); try 1.5. That lowered the loss of most runs with 30 syncs and more, and raised that of
+    one with 5. It sends no more bytes, but each sync computes as much as a step of Muon. A run that chooses
     diloco.outer_lr also chooses this, if it has 30 syncs and that work is small beside its training."""
 
     fragments: PositiveInt = 1

@@ -409,8 +409,8 @@ class DataLoaderConfig:
     virtual_shards: PositiveInt = 64
     """Number of data shards. A new run rounds it up to a multiple of its readers, the data-parallel ranks of all
     replicas. It also raises the default so that orchestrator.max_replicas have three for each reader, or one if the
-    data is streamed; and up to 512 for DiLoCo on short sequences of a text, so that a replica reads many documents at
-    a time. Each shard has its own position, so a resumed run keeps the number."""
+    data is streamed; and up to 2,048 for DiLoCo on short sequences of a text, so that a replica reads many documents
+    at a time. Each shard has its own position, so a resumed run keeps the number."""
 
     log_samples: bool = False
     """Log every drawn sample in the run's folder. scripts/check_samples.py can then check that each was trained on

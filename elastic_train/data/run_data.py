@@ -28,14 +28,15 @@ _APART = ("files", "listing")
 """The fields of a source that are not stored with the others."""
 _SHARDS_PER_READER = 3
 """At the largest size. A run can then have 1, 2, 3 or 4 times its first readers, and give all equally many shards."""
-_SHARDS_TO_MIX = 512
-"""A replica reads one document at a time in each of its shards. With few, its update fits those documents alone."""
+_SHARDS_TO_MIX = {500: 512, 2000: 2048}
+"""By the least steps of a run, as more shards take longer to prepare. A replica reads one document at a time in each
+of its shards. With few, its update fits those documents alone."""
 _LONG_SEQUENCE = 1024
 """Few documents fill many sequences of this length."""
-_LEAST_STEPS_TO_MIX = 500
-"""More shards take longer to prepare, which a shorter run would notice."""
 _LEAST_SEQUENCES_OF_A_SHARD, _BYTES_OF_A_TOKEN = 16, 4
 """In a smaller shard, many sequences would join unrelated pieces of text."""
+_EMBEDDED_BYTES = 10_000_000
+"""About, with any Python."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -136,13 +137,12 @@ def _shards_to_mix(config: RunConfig, source: Source, sources: int) -> int:
     """Return how many shards keep DiLoCo's replicas from reading only a few documents at a time; 0: any number."""
     training = config.training
     is_text = not (source.is_streamed or source.is_chat or source.kind == "tokens")
-    steps = training.steps - config.diloco.gradient_steps_of(training.steps)
-    if not is_text or training.seq_len >= _LONG_SEQUENCE or steps < _LEAST_STEPS_TO_MIX:
+    if not is_text or training.seq_len >= _LONG_SEQUENCE:
         return 0
-    share = _SHARDS_TO_MIX // sources
-    if not source.is_local:
-        return share
-    return min(share, size_of_all(source.files) // (_LEAST_SEQUENCES_OF_A_SHARD * training.seq_len * _BYTES_OF_A_TOKEN))
+    steps = training.steps - config.diloco.gradient_steps_of(training.steps)
+    most = max((shards for least, shards in _SHARDS_TO_MIX.items() if steps >= least), default=0)
+    size = size_of_all(source.files) if source.is_local else _EMBEDDED_BYTES
+    return min(most // sources, size // (_LEAST_SEQUENCES_OF_A_SHARD * training.seq_len * _BYTES_OF_A_TOKEN))
 
 
 def readers_of(config: RunConfig) -> int:

@@ -407,6 +407,9 @@ def with_short_sequences(config):
         ({"orchestrator.replicas": 3}, 7 * 66),
         ({"orchestrator.procs_per_replica": 4}, 2 * 192),
         ({"training.steps": 499}, 64),
+        ({"training.steps": 1999}, 512),
+        ({"training.steps": 2000}, 2048),
+        ({"training.steps": 2000, "training.seq_len": 512}, 4 * 64),
         ({"training.seq_len": 1024}, 64),
         ({"training.dataloader": DataLoaderConfig(virtual_shards=32), "orchestrator.max_replicas": 8}, 32),
         ({"orchestrator.max_replicas": 4}, 64),
@@ -420,6 +423,12 @@ def with_short_sequences(config):
 def test_diloco_reads_many_documents_at_a_time_if_each_has_many_sequences(flags, shards):
     config = with_settings(with_short_sequences(RunConfig()), flags)
     assert pin_data(config).training[0].shards == shards
+
+
+@pytest.mark.parametrize("flags", [{}, {"diloco.engine": "torchft"}, {"diloco.averaging": "gradients"}])
+def test_named_shards_are_the_same_for_every_engine_and_way_of_averaging(flags):
+    named = {"training.dataloader": DataLoaderConfig(virtual_shards=256)}
+    assert pin_data(with_settings(with_short_sequences(RunConfig()), flags | named)).training[0].shards == 256
 
 
 @pytest.mark.parametrize(("size", "shards"), [(100_000, 64), (600_000, 128), (3_000_000, 256)])
