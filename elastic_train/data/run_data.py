@@ -28,9 +28,12 @@ _APART = ("files", "listing")
 """The fields of a source that are not stored with the others."""
 _SHARDS_PER_READER = 3
 """At the largest size. A run can then have 1, 2, 3 or 4 times its first readers, and give all equally many shards."""
-_SHARDS_TO_MIX = {500: 512, 2000: 2048}
-"""By the least steps of a run, as more shards take longer to prepare. A replica reads one document at a time in each
-of its shards. With few, its update fits those documents alone."""
+_SHARDS_TO_MIX, _MOST_SHARDS_TO_MIX = 512, 2048
+"""A replica reads one document at a time in each of its shards. With few, its update fits those documents alone."""
+_LEAST_STEPS_TO_MIX, _STEPS_FOR_MOST_SHARDS = 500, 2000
+"""More shards take longer to prepare, which a shorter run would notice."""
+_LARGE_TEXT_BYTES = 1_000_000_000
+"""Beyond that, long documents are cut into longer blocks, and each open shard holds up to a megabyte of tokens."""
 _LONG_SEQUENCE = 1024
 """Few documents fill many sequences of this length."""
 _LEAST_SEQUENCES_OF_A_SHARD, _BYTES_OF_A_TOKEN = 16, 4
@@ -137,11 +140,11 @@ def _shards_to_mix(config: RunConfig, source: Source, sources: int) -> int:
     """Return how many shards keep DiLoCo's replicas from reading only a few documents at a time; 0: any number."""
     training = config.training
     is_text = not (source.is_streamed or source.is_chat or source.kind == "tokens")
-    if not is_text or training.seq_len >= _LONG_SEQUENCE:
-        return 0
     steps = training.steps - config.diloco.gradient_steps_of(training.steps)
-    most = max((shards for least, shards in _SHARDS_TO_MIX.items() if steps >= least), default=0)
+    if not is_text or training.seq_len >= _LONG_SEQUENCE or steps < _LEAST_STEPS_TO_MIX:
+        return 0
     size = size_of_all(source.files) if source.is_local else _EMBEDDED_BYTES
+    most = _MOST_SHARDS_TO_MIX if steps >= _STEPS_FOR_MOST_SHARDS and size <= _LARGE_TEXT_BYTES else _SHARDS_TO_MIX
     return min(most // sources, size // (_LEAST_SEQUENCES_OF_A_SHARD * training.seq_len * _BYTES_OF_A_TOKEN))
 
 

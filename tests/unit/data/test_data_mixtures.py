@@ -431,13 +431,22 @@ def test_named_shards_are_the_same_for_every_engine_and_way_of_averaging(flags):
     assert pin_data(with_settings(with_short_sequences(RunConfig()), flags | named)).training[0].shards == 256
 
 
-@pytest.mark.parametrize(("size", "shards"), [(100_000, 64), (600_000, 128), (3_000_000, 256)])
+@pytest.mark.parametrize(("size", "shards"), [(100_000, 64), (600_000, 128), (800_000, 192), (3_000_000, 256)])
 def test_a_text_has_only_the_shards_that_it_can_fill_and_shares_them_with_other_sources(root, tmp_path, size, shards):
     (text := tmp_path / "a.txt").write_text("w1 w2 w3\n\n" * (size // 10))
     WRITERS["megatron"](tmp_path / "code", [[1] * 1_000_000])
     sources = tuple(SourceConfig(dataset=str(path)) for path in (text, tmp_path / "code.bin"))
     config = with_short_sequences(config_of(root / "tokenizer", 4, sources=sources, dataloader=DataLoaderConfig()))
     assert [source.shards for source in pin_data(config).training] == [shards, 64]
+
+
+@pytest.mark.parametrize(("size", "shards"), [(10**9, 2048), (10**9 + 1, 512)])
+def test_a_large_text_has_fewer_shards_as_each_takes_more_memory(root, tmp_path, size, shards):
+    with (text := tmp_path / "a.txt").open("w") as file:
+        file.write("w1 w2 w3\n\n" * 300_000)
+        file.truncate(size)
+    config = with_short_sequences(config_of(root / "tokenizer", 4, dataset=str(text), dataloader=DataLoaderConfig()))
+    assert pin_data(with_settings(config, {"training.steps": 2000})).training[0].shards == shards
 
 
 def test_a_resumed_run_keeps_its_few_shards_however_long_it_becomes(tmp_path):
