@@ -80,6 +80,7 @@ def bench_quality(
     averaging      the mean of the replicas' parameters at each sync
     torchft        torchft's DiLoCo, with the published outer rate 0.7 and momentum 0.9
     ours           the default engine, with the outer settings that it chooses
+    not_isotropic  the same without isotropic updates
 
     All methods run at --rate. The search then doubles or halves each method's rate while the first seed's loss falls.
 

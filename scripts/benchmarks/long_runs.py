@@ -20,6 +20,7 @@ from scripts.benchmarks.quality_models import SMALL, TINY
 from scripts.benchmarks.quality_trials import (
     AVERAGING,
     DATA_PARALLEL,
+    NOT_ISOTROPIC,
     OURS,
     RESULTS,
     SEEDS,
@@ -33,7 +34,6 @@ from scripts.testbed.command_line import CONTEXT, FAILED, JSON, PASSED, show_tab
 _SMALL = Trial(method=OURS, flavor=SMALL, replicas=4, interval=15, steps=3000, rate=6e-3, seed=0, is_shuffled=True)
 _TINY = Trial(method=OURS, flavor=TINY, replicas=4, interval=20, steps=3000, rate=1.2e-2, seed=0)
 _BETA2 = (("optimizer.beta2", "0.987"),)
-_NOT_ISOTROPIC = (("diloco.isotropic_gain", "0"),)
 
 
 class Arm(NamedTuple):
@@ -53,7 +53,7 @@ ARMS: Mapping[str, Arm] = {
     ),
     "ours": Arm(_SMALL, "data_parallel", "elastic_train", "run"),
     "not_isotropic": Arm(
-        replace(_SMALL, overrides=_NOT_ISOTROPIC), "data_parallel", "without isotropic updates", "other-1"
+        replace(_SMALL, method=NOT_ISOTROPIC), "data_parallel", "without isotropic updates", "other-1"
     ),
     "averaging": Arm(
         replace(_SMALL, method=AVERAGING, rate=1.2e-2, overrides=_BETA2), "data_parallel", "plain averaging", "other-2"

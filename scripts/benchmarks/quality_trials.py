@@ -22,6 +22,7 @@ from scripts.benchmarks.quality_models import MODELS, SEQUENCES, SMALL, WARMUP_S
 from scripts.testbed.launched_run import LaunchedRun, config_path
 
 DATA_PARALLEL, ALONE, AVERAGING, TORCHFT, OURS = "data_parallel", "alone", "averaging", "torchft", "ours"
+NOT_ISOTROPIC = "not_isotropic"
 _PLAIN = {"diloco.outer_lr": "1", "diloco.outer_momentum": "0"}
 METHODS: Mapping[str, Mapping[str, str]] = {
     DATA_PARALLEL: _PLAIN,
@@ -29,6 +30,7 @@ METHODS: Mapping[str, Mapping[str, str]] = {
     AVERAGING: _PLAIN,
     TORCHFT: {"diloco.engine": "torchft", "diloco.outer_lr": "0.7", "diloco.outer_momentum": "0.9"},
     OURS: {},
+    NOT_ISOTROPIC: {"diloco.isotropic_gain": "0"},
 }
 """The flags of each method."""
 

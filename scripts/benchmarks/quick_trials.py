@@ -47,6 +47,7 @@ _PLAIN = {"outer_lr": 1, "outer_momentum": 0}
 _SECOND = {"moments": "second"}
 _ISOTROPIC = {"isotropic": "mean", "tensors": "layers", "gain": 1.5}
 _AS_IN_ISOLOCO = {"outer_lr": 1.2, "outer_momentum": 0.77}
+_ISOLOCO = {"isotropic": "mean", "svd": True, **_AS_IN_ISOLOCO}
 _MT_DAO = {"optimizer": "MT-DAO", "beta1": 0.99, "beta2": 0.999, "omega": 0.9, "moments": "both", **_PLAIN}
 _SPARSE = {"sparse": 128}
 _LONG_MEMORY = {"beta2": 0.997}
@@ -74,11 +75,11 @@ GROUPS: Mapping[str, tuple[Keys, Sequence[Method]]] = {
             _WITH_ISOTROPIC._replace(tried=_rates(3e-3, 6e-3, 1.2e-2)),
             Method("the same with gain 2", _ISOTROPIC | {"gain": 2}),
             Method("the same with gain 3", _ISOTROPIC | {"gain": 3}),
-            Method("IsoLoCo, by an SVD of all matrices", {"isotropic": "mean", "svd": True, **_AS_IN_ISOLOCO}),
+            Method("IsoLoCo, by an SVD of all matrices", _ISOLOCO, _rates(3e-3, 6e-3, 1.2e-2)),
             Method("isotropic before the average", {"isotropic": "each", **_AS_IN_ISOLOCO}),
             Method("plain averaging", _PLAIN, _rates(6e-3, 1.2e-2, 2.4e-2)),
             Method("MT-DAO", _MT_DAO, _rates(6e-3, 1.2e-2, 2.4e-2, 4.8e-2)),
-            Method("sparse updates (SparseLoCo)", _SPARSE | _PLAIN, _rates(6e-3, 1.2e-2, 2.4e-2)),
+            Method("sparse updates (SparseLoCo)", _SPARSE | _PLAIN, _rates(6e-3, 1.2e-2, 2.4e-2, 4.8e-2)),
             Method("sparse and isotropic updates", _SPARSE | _ISOTROPIC),
             Method("DiLoCo with 40 % more steps", {"steps": 4200}),
         ],
@@ -90,7 +91,10 @@ GROUPS: Mapping[str, tuple[Keys, Sequence[Method]]] = {
     "Muon": ({"optimizer": "Muon"}, [_BEST_PARALLEL, *_RIVALS]),
     "a trained model": (
         {"continues": True, "steps": 300},
-        [method._replace(tried=_rates(1.5e-3, 3e-3, 6e-3)) for method in (_BEST_PARALLEL, *_with(_PLAIN, *_RIVALS))],
+        [
+            method._replace(tried=_rates(1.5e-3, 3e-3, 6e-3, 1.2e-2))
+            for method in (_BEST_PARALLEL, *_with(_PLAIN, *_RIVALS))
+        ],
     ),
     "tiny, shuffled": (
         _TINY,

@@ -25,13 +25,17 @@ Result = dict[str, Any]
 # The default engine chooses this beta2 for that interval, and the other methods gain from it too.
 _QUALITY = "bench_quality --intervals 20 --steps 600 --set optimizer.beta2 0.987"
 _COMPRESSED = f"{_QUALITY} --replicas 4 --methods ours --no_search --set diloco.compression"
+_PAIR = f"{_QUALITY} --replicas 4 --methods ours,not_isotropic --no_search --rate 1.2e-2"
 
 COMMANDS = {
     "long": "bench_quality long --picture learning.png",
+    "long_shuffled": "bench_quality long --arms tiny_data_parallel,tiny --shuffled",
     "trials": "bench_quality trials",
     "learning": f"{_QUALITY} --replicas 4 --methods data_parallel,ours,averaging,torchft",
     "int8": f"{_COMPRESSED} int8",
     "int4": f"{_COMPRESSED} int4",
+    "overlap": f"{_PAIR} --seeds 1,2 --set diloco.overlap_steps 10",
+    "experts": f"{_PAIR} --seeds 1,2 --flavor tiny_moe --set model.name qwen3",
     "gradients": "bench_quality kills",
     "continuing": "bench_continuing --replicas 2 --intervals 4 --held_out 8192 --rates 1.5e-3,3e-3,6e-3,1.2e-2",
     "start": "bench_start",

@@ -29,6 +29,10 @@ _TINY_LEARNERS = {
     "tiny": "elastic_train",
     "tiny_kills": "elastic_train with a kill every ten syncs",
 }
+_SHUFFLED_LEARNERS = {
+    "tiny_data_parallel": "data parallel, on shuffled sequences",
+    "tiny": "elastic_train, on shuffled sequences",
+}
 _TINY_GROUPS = ("tiny, shuffled", "tiny, documents in order")
 _CONTINUERS = {
     "data_parallel": "data parallel",
@@ -81,12 +85,15 @@ def _loss_and_gap(cell: Figures) -> str:
     return _loss(cell) + (f", {gap:+.1f} %" if gap else "")
 
 
-def _long(figures: Figures, labels: Mapping[str, str]) -> str:
-    def row(name: str, arm: Figures) -> tuple[str, ...]:
-        return labels[name], f"{arm['rate']:g}", f"{arm['tokens'] / 1e6:.2f} M", _loss(arm), _above(arm)
+def _long(figures: Figures, labels: Mapping[str, Mapping[str, str]]) -> str:
+    """``labels``: by benchmark and arm."""
+
+    def row(label: str, arm: Figures) -> tuple[str, ...]:
+        return label, f"{arm['rate']:g}", f"{arm['tokens'] / 1e6:.2f} M", _loss(arm), _above(arm)
 
     header = ("method", "learning rate", "tokens", "held-out loss", "above data parallel")
-    return table(header, (row(name, arm) for name, arm in figures["long"]["arms"].items() if name in labels))
+    arms = ((labels[name].get(key), arm) for name in labels for key, arm in figures[name]["arms"].items())
+    return table(header, (row(label, arm) for label, arm in arms if label))
 
 
 def _above(row: Figures) -> str:
@@ -130,10 +137,17 @@ def _variations(figures: Figures) -> str:
     (int8,), (int4,) = (figures[name]["rows"] for name in ("int8", "int4"))
     (plain,) = (row["common"] for row in figures["learning"]["rows"] if row["method"] == "ours")
     losses = figures["gradients"]["held_out_loss"]
+
+    def pair(name: str) -> str:
+        isotropic, other = (_loss(row["common"]) for row in figures[name]["rows"])
+        return f"{isotropic} with isotropic updates, and {other} without"
+
     return _items(
         "**Compressed updates** (`int8`, `int4`). With four replicas and the learning rate "
         f"{int8['common']['rate']:g}, the loss is {_loss(int8['common'])} with int8, {_loss(int4['common'])} with "
         f"int4, and {_loss(plain)} without compression.",
+        f"**Overlapped syncs** (`overlap`). With `diloco.overlap_steps` 10, the loss is {pair('overlap')}.",
+        f"**A mixture of experts** (`experts`). The loss of Qwen 3's `tiny_moe` is {pair('experts')}.",
         "**Averaged gradients** (`gradients`). Four replicas that average gradients at every step, and suffer "
         f"{len(figures['gradients']['kills'])} kills, end at a loss of {losses['with_kills']:.5f}. One process that "
         f"trains the same batches without kills ends at {losses['one_process']:.5f}.",
@@ -409,16 +423,16 @@ def _headline(figures: Figures) -> str:
     )
     return (
         f"{rendered}\n\nA killed replica trains again after {figures['recovery']['median_s']:.1f} s at the median. "
-        f"After 200 syncs, and with each method at its best learning rate, DiLoCo on four replicas ends "
-        f"{gap['ours']:.1f}% above the held-out loss of data parallel training. Plain averaging ends "
-        f"{gap['averaging']:.1f}% above it."
+        f"After 200 syncs, one every 15 steps, DiLoCo on four replicas ends {gap['ours']:.1f}% above the held-out loss "
+        f"of data parallel training, and plain averaging {gap['averaging']:.1f}%, each at its best learning rate. "
+        "Longer intervals, fewer syncs and more replicas [cost more](docs/measurements.md#learning)."
     )
 
 
 _BLOCKS: Mapping[str, Callable[[Figures], str]] = {
     "headline": _headline,
-    "long": partial(_long, labels=_LEARNERS),
-    "long_tiny": partial(_long, labels=_TINY_LEARNERS),
+    "long": partial(_long, labels={"long": _LEARNERS}),
+    "long_tiny": partial(_long, labels={"long": _TINY_LEARNERS, "long_shuffled": _SHUFFLED_LEARNERS}),
     "tiny_trials": _tiny_trials,
     "trials": _trials,
     "learning": _learning,

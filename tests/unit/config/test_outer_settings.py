@@ -248,6 +248,9 @@ def test_a_resumed_run_keeps_its_settings_whatever_weights_are_named(empty, tmp_
         (run(interval=2) | TINY, 0),
         (run(steps=6000, interval=30) | LLAMA_8B | {"training.local_batch_size": "1"}, 0),
         (run(steps=6000, interval=200) | LLAMA_8B | {"model.flavor": "70B"}, 0),
+        # docs/tuning.md: about 700,000 tokens between two syncs.
+        (run(steps=6000, interval=11) | LLAMA_8B, 1.5),
+        (run(steps=6000, interval=10) | LLAMA_8B, 0),
         (run(steps=6400, interval=16) | ON_64_GPUS, 1.5),
         (run(steps=6400, interval=16) | ON_64_GPUS | {"diloco.fragments": "16"}, 0),
         (run() | TINY | WEIGHTS, 0),
@@ -273,6 +276,7 @@ def test_updates_are_isotropic_where_that_was_seen_to_pay(empty, flags, gain):
         (run(steps=3000) | TINY | {"training.dtype": "bfloat16", "optimizer.stochastic_rounding": "false"}, 0.99),
         (run(steps=1000) | TINY, 0.99),
         (run(steps=600) | TINY, 0.987),
+        (run(steps=600, replicas=2) | TINY, 0.983),
         (run(steps=30_000) | LLAMA_8B, 0.987),
         (run(steps=3000, replicas=1) | TINY, 0.95),
         (run(steps=3000) | TINY | WEIGHTS, 0.987),

@@ -63,6 +63,10 @@ def test_a_long_skip_counts_as_a_wait_for_data_and_not_as_a_hang(config, monkeyp
     assert awaited[0].endswith("to be read past the skipped part")
 
 
+def test_each_shard_skips_a_whole_sample_however_few_are_to_be_skipped():
+    assert skips_of_shard([DataSkip((5,) * 2048, (320,))], row=2047, source=0, shards=2048) == {5: 1}
+
+
 def test_a_source_that_was_added_later_skips_nothing():
     assert skips_of_shard([DataSkip((2, 2), (6,))], row=2, source=1, shards=2) == {}
 

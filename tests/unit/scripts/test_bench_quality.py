@@ -34,7 +34,8 @@ def test_all_methods_but_one_replica_alone_train_the_same_tokens(method):
     tokens = tokens_of_step(config) * config.orchestrator.replicas * config.training.steps
     assert tokens == 600 * 4 * 64 * (1 if method == "alone" else 4)
     assert (config.orchestrator.replicas == 1) == (method in ("alone", "data_parallel"))
-    assert (config.diloco.outer_warmup > 0) == (method == "ours")
+    assert (config.diloco.outer_warmup > 0) == (method in ("ours", "not_isotropic"))
+    assert (config.diloco.isotropic_gain > 0) == (method == "ours")
 
 
 @pytest.mark.parametrize("rate", [0.0015, 0.006, 0.024])

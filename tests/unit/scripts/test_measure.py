@@ -63,6 +63,14 @@ def test_a_benchmark_that_fails_keeps_its_result_and_fails_the_command(copy, mon
     assert (code, "start ended with exit code 2" in output, stored()) == (1, True, before)
 
 
+def test_only_a_named_folder_is_kept_for_the_next_time(copy, monkeypatch):
+    folders = []
+    monkeypatch.setattr(command, "run_benchmark", lambda name, folder, _: folders.append(folder) or stored()[name])
+    assert measure("sync", "--folder", str(copy / "runs" / "kept"))[0] == measure("sync")[0] == 0
+    assert [folder.exists() for folder in folders] == [True, False]
+    assert folders[0] == copy / "runs" / "kept"
+
+
 def test_a_result_has_its_command_and_hardware_but_no_path(tmp_path, monkeypatch):
     # The current folder comes first in the benchmark's module path.
     for name, text in (("__init__.py", ""), ("small.py", BENCHMARK)):

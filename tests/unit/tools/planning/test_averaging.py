@@ -118,6 +118,11 @@ def test_isotropic_updates_send_no_more_and_add_work_that_no_overlap_hides():
     assert "isotropic" not in shown(plain)
 
 
+def test_isotropic_updates_of_the_8b_example_take_the_time_that_the_manual_quotes():
+    example = load_config(EXAMPLE.with_name("llama3_8b_slurm_h100.toml"), {"diloco.isotropic_gain": "1.5"}, {}).config
+    assert round(diloco_cost(example).after_s, 1) == 2.2
+
+
 def test_averaged_gradients_are_compared_with_the_isotropic_updates_that_diloco_would_choose():
     assert diloco_cost(config()).after_s == diloco_cost(config(diloco__averaging="updates")).after_s > 0
 
