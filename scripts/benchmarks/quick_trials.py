@@ -138,8 +138,9 @@ def _trials(context: click.Context, argument: click.Parameter, texts: tuple[str,
     for text in texts:
         try:
             keys = tomllib.loads(f"keys = {{{text}}}")["keys"]
-            if unknown := keys.keys() - {field.name for field in fields(QuickTrial)}:
-                raise click.BadParameter(f"a trial has no key {min(unknown)}")
+            names = [field.name for field in fields(QuickTrial)]
+            if unknown := keys.keys() - names:
+                raise click.BadParameter(f"a trial has no key {min(unknown)}, only {', '.join(names)}")
             TypeAdapter(QuickTrial).validate_python(keys)
         except (tomllib.TOMLDecodeError, ValidationError) as error:
             raise click.BadParameter(f"{text}: {error}") from error

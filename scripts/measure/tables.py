@@ -410,6 +410,7 @@ def _start(figures: Figures) -> str:
 def _headline(figures: Figures) -> str:
     efficiency, seconds = figures["goodput"]["efficiency"], figures["time_to_loss"]["arms"]
     gap = {name: arm["above_pct"] for name, arm in figures["long"]["arms"].items()}
+    (short,) = (row["best"] for row in figures["learning"]["rows"] if row["method"] == "ours")
     arms = ("elastic", "torchft_hsdp", "torchrun_checkpoint")
     rendered = table(
         ("", "elastic_train", "torchft", "torchrun with checkpoints"),
@@ -425,7 +426,9 @@ def _headline(figures: Figures) -> str:
         f"{rendered}\n\nA killed replica trains again after {figures['recovery']['median_s']:.1f} s at the median. "
         f"After 200 syncs, one every 15 steps, DiLoCo on four replicas ends {gap['ours']:.1f}% above the held-out loss "
         f"of data parallel training, and plain averaging {gap['averaging']:.1f}%, each at its best learning rate. "
-        "Longer intervals, fewer syncs and more replicas [cost more](docs/measurements.md#learning)."
+        "That is with the defaults, which include [isotropic updates](docs/tuning.md#isotropic-updates), on the small "
+        f"model that they were tuned on. Eight replicas end {gap['eight']:.1f}% above, and a run of only 30 syncs "
+        f"{short['above_data_parallel_pct']:.1f}%."
     )
 
 

@@ -246,6 +246,8 @@ def test_a_resumed_run_keeps_its_settings_whatever_weights_are_named(empty, tmp_
         (run(steps=580) | TINY, 0),
         (run(replicas=1) | TINY, 0),
         (run(interval=2) | TINY, 0),
+        (run() | TINY | {"model.flavor": "debugmodel"}, 0),
+        (run() | TINY | {"model.flavor": "debugmodel", "training.local_batch_size": "64"}, 1.5),
         (run(steps=6000, interval=30) | LLAMA_8B | {"training.local_batch_size": "1"}, 0),
         (run(steps=6000, interval=200) | LLAMA_8B | {"model.flavor": "70B"}, 0),
         # docs/tuning.md: about 700,000 tokens between two syncs.
