@@ -86,3 +86,8 @@ def test_tables_of_other_sizes_do_not_mix() -> None:
 def test_tensors_of_another_type_or_shape_are_refused(rows: torch.Tensor) -> None:
     with pytest.raises(ValueError, match="int64"):
         PositionTable(rows)
+
+
+def test_each_shard_adds_56_bytes_to_a_sync():
+    table = PositionTable.start(2048)
+    assert table.delta(table).nbytes == 56 * 2048

@@ -219,7 +219,7 @@ def test_a_length_in_epochs_is_counted_for_what_the_config_would_choose(tmp_path
     assert not any("isotropic_gain" in note for note in grid.notes)
 
 
-@pytest.mark.parametrize(("is_earlier", "shards"), [(False, 512), (True, 64)])
+@pytest.mark.parametrize(("is_earlier", "shards"), [(False, 2048), (True, 64)])
 def test_a_sweep_goes_on_with_the_shards_that_it_was_begun_with(is_earlier, shards, tmp_path):
     (file := tmp_path / "long.toml").write_text(LONG_RUN)
     grid, manifest = make_grid(file, {"diloco.outer_lr": "0.7,1"}, {}), tmp_path / "out" / "sweep.json"
