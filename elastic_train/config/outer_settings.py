@@ -46,7 +46,7 @@ _ISOTROPIC_GAIN = 1.5
 _LEAST_ISOTROPIC_SYNCS = 30
 _MOST_ISOTROPIC_TIME = 0.1
 """As a share of the time of training. That many more steps would lower the loss about as much."""
-_NARROW = 256
+_LEAST_WIDTH_FOR_GPU = 256
 """Isotropic updates compute in float32, at which a GPU is slower than in training. But a narrower model trains on a
 CPU, or leaves a GPU mostly idle."""
 _WIDEST_ISOTROPIC = 4096
@@ -54,8 +54,8 @@ _WIDEST_ISOTROPIC = 4096
 _TOKENS_PER_EMBEDDING = 40
 """That a replica's second moment spans. With fewer it forgets rare tokens, whose embeddings then take huge steps."""
 _HIGHEST_BETA2 = 0.997
-_SECOND_MOMENTS_IN_A_RUN = 10
-"""A second moment must also forget the first gradients, which are large."""
+_LEAST_MEMORIES_IN_A_RUN = 10
+"""A run is at least that many times as long as its second moment remembers: the first gradients are large."""
 _PLAIN_AVERAGING = {_LR: 1.0, _MOMENTUM: 0.0, _WARMUP: 0}
 """For a trained model, outer momentum acted as a higher inner rate does, and gained little at the best rate."""
 
@@ -123,7 +123,7 @@ def _count_syncs(diloco: DilocoConfig, steps: int) -> int:
 
 def _beta2_for_rare_tokens(config: RunConfig) -> float:
     steps = _TOKENS_PER_EMBEDDING * shape_of(config.model).vocabulary / max(1, tokens_of_step(config))
-    steps = max(1, min(steps, config.training.steps / _SECOND_MOMENTS_IN_A_RUN))
+    steps = max(1, min(steps, config.training.steps / _LEAST_MEMORIES_IN_A_RUN))
     # Rounding to the nearest bfloat16 would undo a slower decay.
     keeps_small_changes = config.training.dtype == "float32" or rounds_stochastically(config)
     return round(min(_HIGHEST_BETA2 if keeps_small_changes else _PUBLISHED_BETA2, 1 - 1 / steps), 3)
@@ -139,7 +139,7 @@ def _suits_isotropy(config: RunConfig, syncs: int) -> bool:
     ranks = config.orchestrator.procs_per_replica
     training = flops_per_token(shape, config.training.seq_len) * tokens / ranks
     work = syncs * orthogonalizing_flops(shape, ranks, config.diloco.fragments)
-    slowdown = 1 if shape.dim < _NARROW else ACCELERATOR_TFLOPS / FLOAT32_TFLOPS
+    slowdown = 1 if shape.dim < _LEAST_WIDTH_FOR_GPU else ACCELERATOR_TFLOPS / FLOAT32_TFLOPS
     return slowdown * work <= _MOST_ISOTROPIC_TIME * training
 
 

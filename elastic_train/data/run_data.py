@@ -33,7 +33,7 @@ _SHARDS_TO_MIX, _MOST_SHARDS_TO_MIX = 512, 2048
 _LEAST_STEPS_TO_MIX, _STEPS_FOR_MOST_SHARDS = 500, 2000
 """More shards take longer to prepare, which a shorter run would notice."""
 _LARGE_TEXT_BYTES = 1_000_000_000
-"""Beyond that, long documents are cut into longer blocks, and each open shard holds up to a megabyte of tokens."""
+"""The blocks of long documents grow with a text. In a larger one, each open shard may hold a megabyte of tokens."""
 _LONG_SEQUENCE = 1024
 """Few documents fill many sequences of this length."""
 _LEAST_SEQUENCES_OF_A_SHARD, _BYTES_OF_A_TOKEN = 16, 4
@@ -107,7 +107,7 @@ def pin_data(config: RunConfig, *, resumes: bool = False) -> RunData:
             replace(
                 pinned(source),
                 seed=training.shuffle_seed,
-                shards=_count_shards(config, source, len(data.training)),
+                shards=count_shards(config, source, len(data.training)),
                 first_readers=readers_of(config),
                 folds=folds,
             )
@@ -118,7 +118,7 @@ def pin_data(config: RunConfig, *, resumes: bool = False) -> RunData:
     )
 
 
-def _count_shards(config: RunConfig, source: Source, sources: int) -> int:
+def count_shards(config: RunConfig, source: Source, sources: int) -> int:
     """Return enough shards for the most replicas and to mix a text, unless the user has chosen their number."""
     shards, orchestrator = config.training.dataloader.virtual_shards, config.orchestrator
     is_default = shards == DataLoaderConfig().virtual_shards

@@ -23,10 +23,15 @@ from elastic_train.data.input_checks import (
     with_holdout,
 )
 from elastic_train.data.mixing import epochs_note, tokens_to_come
-from elastic_train.data.run_data import RunData, describe_source
+from elastic_train.data.run_data import RunData, count_shards, describe_source
 from elastic_train.data.selection import VALIDATION
 from elastic_train.data.sources import NothingAtUrl, Source, check_source, source_of
+from elastic_train.observe import messages
 from elastic_train.storage.store_path import is_url
+from elastic_train.tools.planning.traffic import position_bytes, traffic_of
+
+_NOTABLE_SHARE = 0.01
+"""Of the bytes of a sync."""
 
 
 class Resumed(NamedTuple):
@@ -63,6 +68,8 @@ def input_notes(config: RunConfig, resumed: Resumed | None = None) -> list[str]:
     if VALIDATION in sources:
         notes += validation_warnings(config, training, sources[VALIDATION])
     texts, has_all_data = trial_texts(training), len(training) == len(training_sources(config))
+    if has_all_data:
+        notes += _position_notes(config, training, is_resumed=resumed is not None)
     try:
         notes += check_tokenizer(config.model.hf_assets_path, config.model, texts)
     except EnvironmentProblem as problem:
@@ -70,6 +77,18 @@ def input_notes(config: RunConfig, resumed: Resumed | None = None) -> list[str]:
         return notes + (epochs_warnings(config, training, resumed, has_tokenizer=False) if has_all_data else [])
     notes += [note for source in sources.values() for note in check_tokens(config, source)]
     return notes + (_epochs_notes(config, training, resumed) if has_all_data else [])
+
+
+def _position_notes(config: RunConfig, training: Sequence[Source], *, is_resumed: bool) -> list[str]:
+    """Say what the data's positions add to a sync, if that is notable: with many shards and a small model."""
+    usual = config.training.dataloader.virtual_shards
+    shards = sum(
+        (source.shards or usual) if is_resumed else count_shards(config, source, len(training)) for source in training
+    )
+    size = position_bytes(shards, config.orchestrator.replicas)
+    if not config.diloco.traits.is_modelled or size <= _NOTABLE_SHARE * traffic_of(config).sync_rank:
+        return []
+    return [f"in each sync a rank also sends {messages.size(size)} for the positions of {shards:,} virtual shards"]
 
 
 def epochs_warnings(

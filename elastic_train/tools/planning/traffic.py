@@ -24,6 +24,8 @@ from elastic_train.tools.planning.phases import phases_of
 
 _ENCODED_BYTES = {"none": 4.0, "bf16": 2.0, "int8": 1 + 4 / 128, "int4": 1 / 2 + 4 / 128}
 """Bytes per element. ``diloco.compress`` adds a four-byte scale for every 128."""
+_POSITION_BYTES = 56
+"""A row of ``data.position.PositionTable``."""
 
 LINKS_GBIT_S = (25, 100, 400)
 """Host link speeds for which the dry run shows times. The last is the default of ``simulate``."""
@@ -69,6 +71,11 @@ def traffic_of(config: RunConfig) -> Traffic:
         state_replica=state * procs,
         state_host=state * procs // hosts,
     )
+
+
+def position_bytes(shards: int, replicas: int) -> int:
+    """Return what a rank sends of the data's positions in each sync, beside ``Traffic``. They are never compressed."""
+    return 2 * _POSITION_BYTES * shards * (replicas - 1) // replicas
 
 
 def seconds(size: int, gbit_s: float) -> float:

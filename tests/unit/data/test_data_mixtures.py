@@ -27,11 +27,12 @@ from elastic_train.data import read_monitor
 from elastic_train.data.input_checks import check_inputs, check_tokens
 from elastic_train.data.loader import training_loader
 from elastic_train.data.mixing import names_of
+from elastic_train.data.position import PositionTable
 from elastic_train.data.resumed_data import resume_data
 from elastic_train.data.run_data import DATA_FILE, pin_data, to_json
 from elastic_train.data.sample_log import sample_hash
 from elastic_train.data.tokenization.tokenizer import stored_template, write_template
-from elastic_train.tools.planning.input_notes import input_notes
+from elastic_train.tools.planning.input_notes import Resumed, input_notes
 from tests.support.loaders import (
     END,
     commit,
@@ -453,6 +454,25 @@ def test_a_resumed_run_keeps_its_few_shards_however_long_it_becomes(tmp_path):
     config = with_short_sequences(RunConfig())
     data, _ = resumed(config, pin_data(with_settings(config, {"training.steps": 100})), tmp_path)
     assert data.training[0].shards == 64
+
+
+def test_the_dry_run_counts_the_positions_that_a_sync_sends_beside_a_small_model(tmp_path):
+    def said(config, *resumes):
+        return [note for note in input_notes(config, *resumes) if "positions" in note]
+
+    tiny = with_settings(with_short_sequences(RunConfig()), {"model.flavor": "tiny", "diloco.compression": "int4"})
+    long = with_settings(tiny, {"training.steps": 2000})
+    # An all-reduce among four sends one and a half tables.
+    kilobytes = 1.5 * PositionTable.start(2048).rows.nbytes / 1000
+    assert said(long) == [
+        f"in each sync a rank also sends {kilobytes:.1f} kB for the positions of 2,048 virtual shards"
+    ]
+    data, _ = resumed(long, pin_data(tiny), tmp_path)
+    assert said(long, Resumed(data, 500, {})) == [
+        f"in each sync a rank also sends {kilobytes / 4:.1f} kB for the positions of 512 virtual shards"
+    ]
+    for flags in ({"model.flavor": "1B"}, {"orchestrator.replicas": 1}, {"diloco.engine": "torchft"}):
+        assert said(with_settings(long, flags)) == []
 
 
 def test_a_resume_keeps_each_sources_index_and_order_and_appends_new_ones(root, tmp_path):
