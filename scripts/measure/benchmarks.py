@@ -25,17 +25,21 @@ Result = dict[str, Any]
 # The default engine chooses this beta2 for that interval, and the other methods gain from it too.
 _QUALITY = "bench_quality --intervals 20 --steps 600 --set optimizer.beta2 0.987"
 _COMPRESSED = f"{_QUALITY} --replicas 4 --methods ours --no_search --set diloco.compression"
-_PAIR = f"{_QUALITY} --replicas 4 --methods ours,not_isotropic --no_search --rate 1.2e-2"
+_SHARDS = "--set training.dataloader.virtual_shards"
 
 COMMANDS = {
     "long": "bench_quality long --picture learning.png",
     "long_shuffled": "bench_quality long --arms tiny_data_parallel,tiny --shuffled",
+    "long_512": f"bench_quality long --arms tiny_data_parallel,tiny {_SHARDS} 512",
     "trials": "bench_quality trials",
     "learning": f"{_QUALITY} --replicas 4 --methods data_parallel,ours,averaging,torchft",
     "int8": f"{_COMPRESSED} int8",
     "int4": f"{_COMPRESSED} int4",
-    "overlap": f"{_PAIR} --seeds 1,2 --set diloco.overlap_steps 10",
-    "experts": f"{_PAIR} --seeds 1,2 --flavor tiny_moe --set model.name qwen3",
+    "few_shards": f"{_QUALITY} --replicas 4 --methods ours,averaging --rate 2.4e-2 {_SHARDS} 68",
+    "overlap": f"{_QUALITY} --replicas 4 --methods ours,not_isotropic --no_search --rate 1.2e-2 --seeds 1,2 "
+    "--set diloco.overlap_steps 10",
+    "experts": f"{_QUALITY} --replicas 4 --methods data_parallel,ours,not_isotropic --seeds 1,2 --flavor tiny_moe "
+    "--set model.name qwen3",
     "gradients": "bench_quality kills",
     "continuing": "bench_continuing --replicas 2 --intervals 4 --held_out 8192 --rates 1.5e-3,3e-3,6e-3,1.2e-2",
     "start": "bench_start",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 from functools import partial, reduce
-from operator import getitem
+from operator import getitem, itemgetter
 from typing import Any
 
 from elastic_train.observe.vocabulary import PHASES
@@ -29,9 +29,9 @@ _TINY_LEARNERS = {
     "tiny": "elastic_train",
     "tiny_kills": "elastic_train with a kill every ten syncs",
 }
-_SHUFFLED_LEARNERS = {
-    "tiny_data_parallel": "data parallel, on shuffled sequences",
-    "tiny": "elastic_train, on shuffled sequences",
+_OTHER_ORDERS = {
+    name: {"tiny_data_parallel": f"data parallel, {order}", "tiny": f"elastic_train, {order}"}
+    for name, order in (("long_512", "with 512 shards"), ("long_shuffled", "on shuffled sequences"))
 }
 _TINY_GROUPS = ("tiny, shuffled", "tiny, documents in order")
 _CONTINUERS = {
@@ -133,21 +133,27 @@ def _learning(figures: Figures) -> str:
     )
 
 
+def _lowest_losses(benchmark: Figures) -> dict[str, str]:
+    """Return them by method. The search goes by the first seed, so the common rate may be better over all seeds."""
+    return {row["method"]: _loss(min(row["common"], row["best"], key=itemgetter("loss"))) for row in benchmark["rows"]}
+
+
 def _variations(figures: Figures) -> str:
     (int8,), (int4,) = (figures[name]["rows"] for name in ("int8", "int4"))
     (plain,) = (row["common"] for row in figures["learning"]["rows"] if row["method"] == "ours")
     losses = figures["gradients"]["held_out_loss"]
-
-    def pair(name: str) -> str:
-        isotropic, other = (_loss(row["common"]) for row in figures[name]["rows"])
-        return f"{isotropic} with isotropic updates, and {other} without"
-
+    overlapped = {row["method"]: _loss(row["common"]) for row in figures["overlap"]["rows"]}
+    few, experts = (_lowest_losses(figures[name]) for name in ("few_shards", "experts"))
     return _items(
         "**Compressed updates** (`int8`, `int4`). With four replicas and the learning rate "
         f"{int8['common']['rate']:g}, the loss is {_loss(int8['common'])} with int8, {_loss(int4['common'])} with "
         f"int4, and {_loss(plain)} without compression.",
-        f"**Overlapped syncs** (`overlap`). With `diloco.overlap_steps` 10, the loss is {pair('overlap')}.",
-        f"**A mixture of experts** (`experts`). The loss of Qwen 3's `tiny_moe` is {pair('experts')}.",
+        f"**Few shards** (`few_shards`). With 68 shards in place of 512, plain averaging ends at {few['averaging']}, "
+        f"and elastic_train at {few['ours']}.",
+        "**Overlapped syncs** (`overlap`). With `diloco.overlap_steps` 10 and the learning rate 0.012, the loss is "
+        f"{overlapped['ours']} with isotropic updates, and {overlapped['not_isotropic']} without.",
+        f"**A mixture of experts** (`experts`). The loss of Qwen 3's `tiny_moe` is {experts['ours']} with isotropic "
+        f"updates, {experts['not_isotropic']} without, and {experts['data_parallel']} by data parallel training.",
         "**Averaged gradients** (`gradients`). Four replicas that average gradients at every step, and suffer "
         f"{len(figures['gradients']['kills'])} kills, end at a loss of {losses['with_kills']:.5f}. One process that "
         f"trains the same batches without kills ends at {losses['one_process']:.5f}.",
@@ -426,8 +432,9 @@ def _headline(figures: Figures) -> str:
         f"{rendered}\n\nA killed replica trains again after {figures['recovery']['median_s']:.1f} s at the median. "
         f"After 200 syncs, one every 15 steps, DiLoCo on four replicas ends {gap['ours']:.1f}% above the held-out loss "
         f"of data parallel training, and plain averaging {gap['averaging']:.1f}%, each at its best learning rate. "
-        "That is with the defaults, which include [isotropic updates](docs/tuning.md#isotropic-updates), on the small "
-        f"model that they were tuned on. Eight replicas end {gap['eight']:.1f}% above, and a run of only 30 syncs "
+        "That is on the small model that the defaults were tuned on. For it they turn on "
+        f"[isotropic updates](docs/tuning.md#isotropic-updates), without which the gap is {gap['not_isotropic']:.1f}%. "
+        f"Eight replicas end {gap['eight']:.1f}% above, and a still smaller model after only 30 syncs "
         f"{short['above_data_parallel_pct']:.1f}%."
     )
 
@@ -435,7 +442,7 @@ def _headline(figures: Figures) -> str:
 _BLOCKS: Mapping[str, Callable[[Figures], str]] = {
     "headline": _headline,
     "long": partial(_long, labels={"long": _LEARNERS}),
-    "long_tiny": partial(_long, labels={"long": _TINY_LEARNERS, "long_shuffled": _SHUFFLED_LEARNERS}),
+    "long_tiny": partial(_long, labels={"long": _TINY_LEARNERS, **_OTHER_ORDERS}),
     "tiny_trials": _tiny_trials,
     "trials": _trials,
     "learning": _learning,
