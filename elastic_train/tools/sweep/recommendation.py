@@ -156,6 +156,9 @@ def _edge_warnings(chosen: SweepSetting, settings: Sequence[SweepSetting]) -> li
         value = _number(text)
         if value is None or len(tried) < 2 or min(tried) < value < max(tried):
             continue
+        if value == min(tried) == 0:
+            # It turns something off, and nothing lies beyond that.
+            continue
         end, beyond = ("smallest", "smaller") if value == min(tried) else ("largest", "larger")
         warnings.append(f"{text} is the {end} {key} that was tried: {beyond} ones may be better.")
     return warnings

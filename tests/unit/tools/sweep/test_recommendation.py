@@ -81,6 +81,16 @@ def test_a_choice_at_the_edge_says_so():
     assert "10 is the largest diloco.sync_every that was tried: larger ones may be better" in choice(*tried[:2])[1]
 
 
+def test_nothing_below_zero_is_suggested():
+    off, on = (
+        SweepSetting(name=gain, values={"diloco.isotropic_gain": gain}, runs=(figures(loss),))
+        for gain, loss in (("0", 5.0), ("1.5", 5.3))
+    )
+    recommendation = recommend([off, on], TOLERANCE)
+    assert recommendation.setting == off
+    assert "that was tried" not in recommendation.reason
+
+
 def test_runs_without_a_loss_are_left_out():
     assert choice(setting(5, math.nan), setting(10, 5.0))[0] == "10"
     assert recommend([setting(5, math.nan)], TOLERANCE) is None
