@@ -429,13 +429,13 @@ def _headline(figures: Figures) -> str:
         ],
     )
     return (
-        f"{rendered}\n\nA killed replica trains again after {figures['recovery']['median_s']:.1f} s at the median. "
+        f"{rendered}\n\nA killed replica trains again after {figures['recovery']['median_s']:.1f} s at the median.\n\n"
         f"After 200 syncs, one every 15 steps, DiLoCo on four replicas ends {gap['ours']:.1f}% above the held-out loss "
-        f"of data parallel training, and plain averaging {gap['averaging']:.1f}%, each at its best learning rate. "
-        "That is on the small model that the defaults were tuned on. For it they turn on "
-        f"[isotropic updates](docs/tuning.md#isotropic-updates), without which the gap is {gap['not_isotropic']:.1f}%. "
-        f"Eight replicas end {gap['eight']:.1f}% above, and a still smaller model after only 30 syncs "
-        f"{short['above_data_parallel_pct']:.1f}%."
+        f"of data parallel training, each at its best learning rate. Eight replicas end {gap['eight']:.1f}% above, and "
+        f"a smaller model after only 30 syncs ends {short['above_data_parallel_pct']:.1f}% above. These runs have the "
+        "defaults, which were tuned on those two models. Without "
+        f"[isotropic updates](docs/tuning.md#isotropic-updates) the first gap is {gap['not_isotropic']:.1f}%, and if a "
+        f"sync only takes the mean of the weights it is {gap['averaging']:.1f}%."
     )
 
 

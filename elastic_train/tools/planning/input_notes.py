@@ -28,6 +28,7 @@ from elastic_train.data.selection import VALIDATION
 from elastic_train.data.sources import NothingAtUrl, Source, check_source, source_of
 from elastic_train.observe import messages
 from elastic_train.storage.store_path import is_url
+from elastic_train.tools.planning.phases import phases_of
 from elastic_train.tools.planning.traffic import position_bytes, traffic_of
 
 _NOTABLE_SHARE = 0.01
@@ -86,9 +87,10 @@ def _position_notes(config: RunConfig, training: Sequence[Source], *, is_resumed
         (source.shards or usual) if is_resumed else count_shards(config, source, len(training)) for source in training
     )
     size = position_bytes(shards, config.orchestrator.replicas)
-    if not config.diloco.traits.is_modelled or size <= _NOTABLE_SHARE * traffic_of(config).sync_rank:
+    if size <= _NOTABLE_SHARE * traffic_of(config).sync_rank:
         return []
-    return [f"in each sync a rank also sends {messages.size(size)} for the positions of {shards:,} virtual shards"]
+    when = "step" if phases_of(config)[-1].diloco.traits.averages_gradients else "sync"
+    return [f"in each {when} a rank also sends {messages.size(size)} for the positions of {shards:,} virtual shards"]
 
 
 def epochs_warnings(

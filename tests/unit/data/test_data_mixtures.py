@@ -471,7 +471,9 @@ def test_the_dry_run_counts_the_positions_that_a_sync_sends_beside_a_small_model
     assert said(long, Resumed(data, 500, {})) == [
         f"in each sync a rank also sends {kilobytes / 4:.1f} kB for the positions of 512 virtual shards"
     ]
-    for flags in ({"model.flavor": "1B"}, {"orchestrator.replicas": 1}, {"diloco.engine": "torchft"}):
+    gradients = {"diloco.averaging": "gradients", "training.dataloader": DataLoaderConfig(virtual_shards=2048)}
+    assert said(with_settings(long, gradients)) == [said(long)[0].replace("sync", "step")]
+    for flags in ({"model.flavor": "1B"}, {"orchestrator.replicas": 1}):
         assert said(with_settings(long, flags)) == []
 
 
