@@ -12,23 +12,18 @@ again from there. A failed attempt at a sync, or a catch-up with a peer, moves n
 
 from __future__ import annotations
 
-from elastic_train import titan_fixes  # isort: skip  (must come before the rest of torchtitan)
-
 import heapq
 import math
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import accumulate, count, islice, pairwise
+from itertools import accumulate, count, islice, pairwise, tee
 from statistics import fmean
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
-from torchtitan.components.dataloader import BaseDataLoader
-from torchtitan.components.loss import IGNORE_INDEX
-from torchtitan.components.tokenizer import BaseTokenizer
 
 from elastic_train.config import EnvironmentProblem, RunConfig, SourceConfig
 from elastic_train.config.derived import tokens_of_step
@@ -41,9 +36,13 @@ from elastic_train.data.read_ahead import ReadAhead
 from elastic_train.data.run_data import RunData, find_data
 from elastic_train.data.sample_log import SampleLog
 from elastic_train.data.shards.opening import Samples, ShardSamples, open_source
-from elastic_train.data.shards.packing import Sample, empty_sample
+from elastic_train.data.shards.packing import IGNORE_INDEX, Sample, empty_sample
 from elastic_train.data.skips import DataSkip, skips_of_shard
 from elastic_train.data.sources import STDLIB, Source, reweighted
+from elastic_train.device import detect
+
+if TYPE_CHECKING:
+    from torchtitan.components.tokenizer import BaseTokenizer
 
 Batch = tuple[dict[str, torch.Tensor], torch.Tensor]
 
@@ -72,8 +71,6 @@ class _Draw(NamedTuple):
 class _ReadyBatch(NamedTuple):
     draws: list[_Draw]
     batch: Batch
-    labels: int
-    """How many of its labels count in the loss."""
 
 
 class _QueuedShard(NamedTuple):
@@ -108,13 +105,13 @@ class _OwnShard:
         return result
 
 
-class ElasticDataLoader(BaseDataLoader):
-    """Batches of one reader."""
+class ElasticDataLoader:
+    """Batches of one reader. It has the methods of torchtitan's loaders, without importing those."""
 
     @dataclass(kw_only=True, slots=True)
-    class Config(BaseDataLoader.Config):
+    class Config:
         sources: tuple[Source, ...] = (Source(kind="stdlib", name=STDLIB),)
-        """What is read, as the run found it. ``dataset`` has no effect."""
+        """What is read, as the run found it."""
 
         held_out: bool = False
         """Whether to read the held-out documents instead of the others."""
@@ -139,6 +136,10 @@ class ElasticDataLoader(BaseDataLoader):
 
         replicas: int = 1
         """How many replicas the run begins with."""
+
+        def build(self, **settings: Any) -> ElasticDataLoader:
+            """Open the loader, with the other arguments of its constructor."""
+            return ElasticDataLoader(self, **settings)
 
     def __init__(
         self,
@@ -178,7 +179,7 @@ class ElasticDataLoader(BaseDataLoader):
         self._seq_len = seq_len
         self._batch_size = local_batch_size
         self._infinite = config.infinite
-        self._pin_memory = config.pin_memory and titan_fixes.DEVICE.pins_memory
+        self._pin_memory = config.pin_memory and detect().pins_memory
         self._open_for: Callable[[int], ElasticDataLoader] = lambda slot: replace(config, replica=slot).build(
             dp_world_size=dp_world_size,
             dp_rank=dp_rank,
@@ -198,8 +199,6 @@ class ElasticDataLoader(BaseDataLoader):
         self._deferred: list[Callable[[], None]] | None = None
         self.skips: Sequence[DataSkip] = ()
         """Set them before the first batch."""
-        self.labels = 0
-        """Labels that count in the loss, in all batches that it has handed out."""
         self._repeating: set[int] = set()
         self.on_repeat: Callable[[int], object] = lambda source: None
         """Called once with a source's number, when this reader begins to read its shards of it again."""
@@ -336,8 +335,14 @@ class ElasticDataLoader(BaseDataLoader):
         while (ready := self._next_batch()) is not None:
             for draw in ready.draws:
                 self._hand_out(draw)
-            self.labels += ready.labels
             yield self._pin(ready.batch)
+
+    def upcoming(self, step_batches: int, number: int, steps: int) -> list[Batch]:
+        """Return the batch of that number in each of the next steps, and move no position. Call it between steps."""
+        if self._plan is None or self._ahead is not None:
+            return []
+        self._plan, copy = tee(self._plan)
+        return [ready.batch for ready in islice(copy, number, steps * step_batches, step_batches)]
 
     def empty_batch(self) -> Batch:
         """Return a padding batch, which the loss ignores."""
@@ -370,8 +375,7 @@ class ElasticDataLoader(BaseDataLoader):
 
     def _make_batches(self, draws: Iterator[_Draw]) -> Iterator[_ReadyBatch]:
         while batch_draws := list(islice(draws, self._batch_size)):
-            inputs, labels = self._collate([draw.sample for draw in batch_draws])
-            yield _ReadyBatch(batch_draws, (inputs, labels), int((labels != IGNORE_INDEX).sum()))
+            yield _ReadyBatch(batch_draws, self._collate([draw.sample for draw in batch_draws]))
 
     def _plan_draws(
         self, positions: Mapping[int, ShardPosition], shards: Mapping[int, _OwnShard], shares: tuple[float, ...]
@@ -448,6 +452,11 @@ class ElasticDataLoader(BaseDataLoader):
             f"of {len(self._owners.slots) * self._ranks} with nothing to read: use more data, or fewer replicas"
             + (", or set validation.holdout = 0" if source.holdout else "")
         )
+
+
+def count_labels(batches: Iterable[Batch]) -> int:
+    """Return how many labels count in the loss."""
+    return sum(int((labels != IGNORE_INDEX).sum()) for _, labels in batches)
 
 
 def _without_skipped(

@@ -6,10 +6,10 @@ The trainer calls ``OuterSync``. The elastic engine calls back through hooks, an
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, StrEnum
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 import torch
 
@@ -20,6 +20,10 @@ from elastic_train.peer_ckpt.snapshot import Loan, Snapshot
 
 FaultHook = Callable[[str], None]
 """Called with the name of a point of the sync (quorum, reduce, vote, commit) when it is reached."""
+
+_Result = TypeVar("_Result")
+Passes = Generator[Any, Any, _Result]
+"""Work that needs the trainer's forward and backward passes, and is run by ``yield from`` (``replica.steps``)."""
 
 COLD_START_STEP = 1
 """torchft's step counter at outer step 0. With the torchft engine a joiner starts at 0, so it is behind and heals."""
@@ -190,10 +194,14 @@ class OuterSync(ABC):
             NoPeerState: no peer has a state, or its transfer failed.
         """
 
-    def run_step(self, train_step: Callable[[], None]) -> None:
-        """Run an inner step by ``train_step``: forward and backward passes, clipping, optimizer and metrics.
+    def run_passes(self, own_passes: Callable[[], Passes[None]]) -> Passes[None]:
+        """Run the passes of an inner step. An engine that averages gradients chooses others than the replica's own."""
+        return own_passes()
 
-        An engine that averages gradients runs the passes itself instead, and the rest in :meth:`sync`.
+    def run_step(self, train_step: Callable[[], None]) -> None:
+        """Complete the inner step by ``train_step``: clipping, optimizer and metrics.
+
+        An engine that averages gradients does that in :meth:`sync` instead.
         """
         train_step()
 

@@ -24,6 +24,11 @@ TensorLayout = tuple[tuple[str, tuple[int, ...], str], ...]
 """Names, local shapes and types, in order: the same on the same rank of every replica."""
 
 
+def canonical_fqn(name: str) -> str:
+    """Return a tensor's name without the part that torch's activation checkpointing adds to it."""
+    return ".".join(part for part in name.split(".") if part != "_checkpoint_wrapped_module")
+
+
 def persistent_buffers(module: nn.Module, *, recurse: bool = True) -> NamedTensors:
     """Return the buffers that ``state_dict`` has. That method is avoided because its hooks may run collectives.
 

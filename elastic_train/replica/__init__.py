@@ -15,7 +15,8 @@ A rank trains:
 
 - ``trainer_actor``: the actors inside a rank's process
 - ``loop``: the training loop
-- ``trainer``: the model and its inner step, by torchtitan
+- ``steps``: the interface by which a trainer gets its passes from that loop
+- ``trainer``: the model and its passes, by torchtitan
 - ``rank_context``: the settings and connections that the loop's parts share
 - ``training_state``: what training changes, which checkpoints store and joiners load
 - ``rank_setup``: the environment before torchtitan builds a rank, and checks and notes after it

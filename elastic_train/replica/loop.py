@@ -1,7 +1,7 @@
 """One rank's training loop: joining, inner steps, outer syncs, checkpoints, and leaving on a drain request.
 
-A ``ModelTrainer`` does the inner step itself: forward and backward passes, clipping, optimizer and metrics. In a run
-that is torchtitan's trainer (``trainer``).
+A ``ModelTrainer`` has the model: torchtitan's trainer (``trainer``), or a user's script (``script``). The loop hands
+it the forward and backward passes to run (``steps``), and has it clip, step its optimizer and log.
 
 Engines, checkpoints and evaluation never get the loop. They get what they need of its ``RankContext`` (what stays the
 same), its ``TrainingState`` (what training changes) and its ``OuterSync`` (the outer state).
@@ -20,18 +20,21 @@ from __future__ import annotations
 
 import logging
 import traceback
-from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager, suppress
-from typing import NamedTuple, Protocol
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from typing import Protocol
 
 import torch
 
-from elastic_train import runtime, titan_fixes
+from elastic_train import runtime
 from elastic_train.config.derived import tokens_of_step
 from elastic_train.config.mixture import training_sources
 from elastic_train.data.loader import Batch
-from elastic_train.device import describe_hardware
-from elastic_train.diloco.engine import NoPeerState, OuterSync, Sync, SyncFailed, SyncKind
+from elastic_train.device import describe_hardware, detect
+from elastic_train.diloco.engine import NoPeerState, OuterSync, Passes, Sync, SyncFailed, SyncKind
+from elastic_train.diloco.gradients.hooks import PassResult
+from elastic_train.diloco.gradients.shares import MicroBatch
 from elastic_train.diloco.interval import Trained
 from elastic_train.diloco.replica_group import ReplicaBroken
 from elastic_train.events import EventWriter
@@ -52,23 +55,14 @@ from elastic_train.replica.pace import Pace
 from elastic_train.replica.rank_context import RankContext
 from elastic_train.replica.rank_setup import device_notes, open_replica_store
 from elastic_train.replica.startup import rank_parent
-from elastic_train.replica.titan.lr_schedule import move_lr_to
-from elastic_train.replica.titan.step_parts import StepParts
-from elastic_train.replica.training_state import TrainingState, largest_lr
+from elastic_train.replica.steps import Pass, StepParts, StepResult
+from elastic_train.replica.training_state import TrainingState, largest_lr, move_lr_to
 
 logger = logging.getLogger(__name__)
 
 
-class StepResult(NamedTuple):
-    """What an inner step has trained, with the meanings of ``Trained``."""
-
-    tokens: int
-    loss: torch.Tensor | None
-    grad_norm: float | None
-
-
 class ModelTrainer(Protocol):
-    """One rank's model, and the inner step that trains it. All ranks of a replica call each method together."""
+    """One rank's model, and what trains it. All ranks of a replica call each method together."""
 
     context: RankContext
     state: TrainingState
@@ -88,12 +82,6 @@ class ModelTrainer(Protocol):
     def make_evaluator(self, drain_request: DrainRequest, has_trained: Callable[[], bool]) -> Evaluator | None:
         """Return None if the run has no evaluations."""
 
-    def training(self, batches: Iterable[Batch]) -> AbstractContextManager[Callable[[], None]]:
-        """Train on ``batches`` within the block. The loop calls its value after each inner step."""
-
-    def run_step(self, engine: OuterSync) -> StepResult:
-        """Run the inner step of the state's counters, through ``engine.run_step``."""
-
     def on_first_step(self) -> None:
         """Take note that the incarnation has trained its first tokens."""
 
@@ -101,7 +89,7 @@ class ModelTrainer(Protocol):
 class TrainingLoop:
     """A rank that trains, syncs with its peers, and acts as donor or joiner.
 
-    The constructor does all that needs no peer. ``run`` then trains to the end of the run.
+    The constructor does all that needs no peer. ``Steps(loop.run())`` then trains to the end of the run.
     """
 
     def __init__(
@@ -114,7 +102,11 @@ class TrainingLoop:
         self.context = context = trainer.context
         self.state = state = trainer.state
         self.tokens_trained = 0
-        """By this incarnation, in the inner steps that have ended."""
+        """By this incarnation, in the passes that have ended."""
+        self.step_tokens = 0
+        """Those of the running inner step."""
+        self._results: list[PassResult] = []
+        """Of that step's passes."""
         self.step_s = 0.0
         """Mean duration of an inner step in the last interval."""
         self.pace = Pace(context.device)
@@ -143,6 +135,7 @@ class TrainingLoop:
 
         self._store = open_replica_store(context)
         self._data_gate = DataGate.of(incarnation, self._store, context.heartbeat)
+        self._batches: Iterator[Batch] = iter(self._data_gate.batches(state.dataloader))
         self.callbacks = LoopCallbacks(
             on_fault_point=self.on_fault_point,
             data_progress=self.data_progress,
@@ -151,6 +144,7 @@ class TrainingLoop:
             drop_state=self._drop_state,
             log_commit=self._log_commit,
             step_parts=trainer.step_parts,
+            run_pass=self._run_pass,
             gate=self._data_gate.batches,
             counts_data=trainer.counts_data,
         )
@@ -209,7 +203,7 @@ class TrainingLoop:
                 self._engine.follow_as_guest(lambda: self._drain_request.is_slot_free)
         self.context.heartbeat.record_progress(Phase.IDLE)
 
-    def run(self, late: bool = False) -> TrainEnd:
+    def run(self, late: bool = False) -> Passes[TrainEnd]:
         """Train from the quorum's current step until the run ends or this replica is drained.
 
         Args:
@@ -226,7 +220,7 @@ class TrainingLoop:
         context.heartbeat.record_progress(Phase.BUILD)
         if self._engine is None:
             self._build_engine(restored=None)
-        gave_up = self._train_intervals(joins=context.incarnation.joining or late)
+        gave_up = yield from self._train_intervals(joins=context.incarnation.joining or late)
         self.has_stopped = True
         if self.outer_step < context.schedule.outer_steps or not self.has_state:
             self.engine.leave()
@@ -325,15 +319,14 @@ class TrainingLoop:
             self.state.is_loaded = False
             self.context.sync_events.on_state_dropped(self.outer_step)
 
-    def _train_intervals(self, *, joins: bool) -> GaveUp | None:
+    def _train_intervals(self, *, joins: bool) -> Passes[GaveUp | None]:
         """Train until the run ends or this replica stops. Its state is then that of its last commit, if it has one."""
         gave_up = None
         try:
             stays = self._join() if joins else self._enter()
             self.context.heartbeat.record_progress(Phase.BUILD)
-            with self._trainer.training(self._data_gate.batches(self.state.dataloader)) as after_step:
-                while stays and self.outer_step < self.context.schedule.outer_steps:
-                    stays = self._train_interval(after_step)
+            while stays and self.outer_step < self.context.schedule.outer_steps:
+                stays = yield from self._train_interval()
         except DrainNow:
             pass
         except (SyncFailed, ReplicaBroken) as error:
@@ -350,15 +343,19 @@ class TrainingLoop:
             self.engine.rewind()
         return gave_up
 
-    def _train_interval(self, after_step: Callable[[], None]) -> bool:
+    def _train_interval(self) -> Passes[bool]:
         """Run the inner steps of one interval and its sync. Return whether this replica stays.
 
         Raises:
             DrainNow: a drain request leaves no time for the sync.
         """
-        self._run_inner_steps(after_step)
+        yield from self._run_inner_steps()
         self.check_drain()
         sync = self.engine.sync()
+        if sync.committed and sync.outer_step <= self.context.schedule.diloco_from:
+            # What a script does after the optimizer's step, as with its schedule, is part of this commit's state.
+            self.context.heartbeat.record_progress(Phase.STEP)
+            yield None
         self.apply_sync(sync)
         # Stay for one more sync if work was carried over, so that it is not lost, or if no inner step is left.
         stays = sync.carried > 0 or not sync.may_leave or self.step == self.context.schedule.steps
@@ -375,7 +372,7 @@ class TrainingLoop:
         has_heir = not set(revision.replicas).isdisjoint(sync.participants)
         return is_removed and has_heir and not self.engine.has_unsynced_steps
 
-    def _run_inner_steps(self, after_step: Callable[[], None]) -> None:
+    def _run_inner_steps(self) -> Passes[None]:
         """Train until a sync is due, or raise ``DrainNow``."""
         began, steps = runtime.monotonic(), 0
         self._check_deserted()
@@ -385,10 +382,9 @@ class TrainingLoop:
             # Start the broadcast before the step and read it after, so that it overlaps with compute.
             no_time = self._drain_request.leaves_no_time_for(self.engine.steps_to_sync * self.step_s)
             requests = self.context.replica_group.broadcast([int(no_time), MAKE_UP.outer_step])
-            self.run_inner_step()
+            yield from self.run_inner_step()
             steps += 1
             self.step_s = (runtime.monotonic() - began) / steps
-            after_step()
             drain_now, self._lost_evaluation = requests.wait()
             if drain_now:
                 self._check_orphan()
@@ -415,7 +411,7 @@ class TrainingLoop:
 
     # -- one inner step ------------------------------------------------------------------------------------------
 
-    def run_inner_step(self) -> None:
+    def run_inner_step(self) -> Passes[None]:
         """Train one inner step. The engine sets its number."""
         context, state = self.context, self.state
         began, first_mark, has_trained = runtime.monotonic(), self.pace.mark(), self.tokens_trained > 0
@@ -425,9 +421,14 @@ class TrainingLoop:
         context.heartbeat.record_progress(Phase.STEP if has_trained else Phase.FIRST_STEP, step)
         context.faults.fire_due("step", step)
 
-        lr, labels_before = largest_lr(state.optimizers, state.model_parts), state.dataloader.labels
-        tokens, loss, grad_norm = self._trainer.run_step(self.engine)
-        self.tokens_trained += tokens
+        self.step_tokens, self._results, finished = 0, [], list[StepResult]()
+        yield from self.engine.run_passes(self._run_own_passes)
+        # A script may set the rate beside its pass.
+        tokens, lr = self.step_tokens, largest_lr(state.optimizers, state.model_parts)
+        self.engine.run_step(lambda: finished.append(self._trainer.step_parts.finish_step(self._results)))
+        if finished:
+            yield None
+        loss, grad_norm = finished[0] if finished else StepResult()
 
         # A replica that trains the batches of others too takes longer.
         min_step_s = context.config.debug.min_step_s * tokens / tokens_of_step(context.config)
@@ -440,11 +441,11 @@ class TrainingLoop:
             self.pace.add_step(first_mark, tokens)
         elif tokens:
             self._trainer.on_first_step()
-            context.sync_events.on_first_step(step, titan_fixes.DEVICE.kind, describe_hardware(context.device))
+            context.sync_events.on_first_step(step, detect().kind, describe_hardware(context.device))
         self.engine.step_ended(
             Trained(
                 tokens=tokens,
-                labels=state.dataloader.labels - labels_before if self._trainer.counts_data else 0,
+                labels=sum(result.labels for result in self._results),
                 seconds=runtime.monotonic() - began,
                 loss=loss,
                 grad_norm=grad_norm,
@@ -452,6 +453,21 @@ class TrainingLoop:
             )
         )
         context.heartbeat.record_progress(Phase.STEP)
+
+    def _run_own_passes(self) -> Passes[None]:
+        parts, slot = self._trainer.step_parts, self.context.incarnation.slot
+        by_pass = parts.read(self._batches)
+        divisor, tokens = parts.begin_step(by_pass), tokens_of_step(self.context.config) // parts.passes
+        for number, batches in enumerate(by_pass):
+            upcoming = partial(self.state.dataloader.upcoming, parts.passes, number)
+            yield from self._run_pass(Pass(MicroBatch(slot, number), batches, divisor, tokens, upcoming))
+
+    def _run_pass(self, next_pass: Pass) -> Passes[PassResult]:
+        result: PassResult = yield next_pass
+        self._results.append(result)
+        self.step_tokens += next_pass.tokens
+        self.tokens_trained += next_pass.tokens
+        return result
 
     # -- the outer sync ------------------------------------------------------------------------------------------
 

@@ -8,9 +8,10 @@ from datetime import timedelta
 
 import torch.distributed as dist
 
-from elastic_train import titan_fixes
 from elastic_train.config import ConfigError, RunConfig
-from elastic_train.config.model.schema import is_wrapped
+from elastic_train.config.model.parameter_count import total
+from elastic_train.config.model.schema import is_wrapped, shape_of
+from elastic_train.device import detect
 from elastic_train.exchange.store import open_store
 from elastic_train.process_setup import nccl_variables, raise_open_file_limit
 from elastic_train.replica.compilation.cache import compiles
@@ -24,6 +25,14 @@ _AUTO_IS_GLOO = (
     'diloco.backend = "auto" means gloo between replicas, through host memory, on accelerators too: '
     'set it to "nccl" for NCCL or RCCL'
 )
+_LARGE_NUMEL = 10_000_000
+"""Parameters of a rank."""
+
+
+def builds_slowly(config: RunConfig) -> bool:
+    """Return False for a small model on a CPU. A throw-away step or a prefetch would only delay its return."""
+    numel = total(shape_of(config.model)) // config.orchestrator.procs_per_replica
+    return detect().kind != "cpu" or config.compile.enable or numel >= _LARGE_NUMEL
 
 
 def set_environment(incarnation: Incarnation) -> None:
@@ -48,7 +57,7 @@ def check_vocabulary(title: str, *, tokenizer_size: int, model_size: int) -> Non
 
 def device_notes(config: RunConfig) -> Iterable[str]:
     """Yield what the user should know about training on this device."""
-    if titan_fixes.DEVICE.kind == "cpu":
+    if detect().kind == "cpu":
         yield _ON_CPU + ("" if config.model.mask_documents or is_wrapped(config.model) else _UNMASKED)
     elif config.diloco.backend == "auto":
         yield _AUTO_IS_GLOO

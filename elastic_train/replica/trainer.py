@@ -1,12 +1,11 @@
-"""One rank's model and its inner step, by torchtitan's trainer: passes under FSDP, clipping, optimizer and metrics."""
+"""One rank's model, built by torchtitan's trainer, which runs the training loop's passes under FSDP."""
 
 from __future__ import annotations
 
 import logging
-import math
 import os
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -17,17 +16,13 @@ from elastic_train import runtime
 from elastic_train import titan_fixes  # isort: skip  (must come before the rest of torchtitan)
 
 import torch
-from torchtitan.components.dataloader import DataloaderExhaustedError
 from torchtitan.distributed import ParallelDims
 from torchtitan.distributed.utils import set_pg_timeouts
 
 from elastic_train.config.length import STEPS
 from elastic_train.config.model.schema import is_wrapped, model_title
-from elastic_train.data.loader import Batch
 from elastic_train.data.sample_log import SampleLog
-from elastic_train.data.sources import DataError
 from elastic_train.device import choose_cpu_kernels
-from elastic_train.diloco.engine import OuterSync
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.events import EventWriter
 from elastic_train.replica.accelerator_checks import FREE_WITHIN_S, MemoryNeed, require_accelerator
@@ -35,13 +30,13 @@ from elastic_train.replica.drain_request import DrainRequest
 from elastic_train.replica.engines.factory import make_engine_builder
 from elastic_train.replica.evaluation.evaluator import Evaluator
 from elastic_train.replica.fault_injection import FaultPlan
-from elastic_train.replica.health.exception_causes import is_non_finite_loss
 from elastic_train.replica.health.heartbeat import Heartbeat, Phase
-from elastic_train.replica.incarnation import Incarnation
-from elastic_train.replica.loop import StepResult, TrainingLoop
+from elastic_train.replica.incarnation import Incarnation, TrainEnd
+from elastic_train.replica.loop import TrainingLoop
 from elastic_train.replica.own_code import archive
 from elastic_train.replica.rank_context import RankContext
-from elastic_train.replica.rank_setup import check_vocabulary, set_environment
+from elastic_train.replica.rank_setup import builds_slowly, check_vocabulary, set_environment
+from elastic_train.replica.steps import Steps
 from elastic_train.replica.sync_events import SyncEvents
 from elastic_train.replica.titan.comm_traces import defer_traces_folder
 from elastic_train.replica.titan.garbage import GarbageCollector
@@ -49,8 +44,8 @@ from elastic_train.replica.titan.gpu_kernels import fallback_note, without_deepe
 from elastic_train.replica.titan.padding import PaddingTrainer
 from elastic_train.replica.titan.quantization import quantization_notes
 from elastic_train.replica.titan.step_metrics import logging_rank
-from elastic_train.replica.titan.step_parts import StepParts
-from elastic_train.replica.titan.throw_away_step import builds_slowly, throw_away_step
+from elastic_train.replica.titan.step_parts import TitanStep
+from elastic_train.replica.titan.throw_away_step import throw_away_step
 from elastic_train.replica.titan.translate import translate
 from elastic_train.replica.training_state import StepCounters, TrainingState
 from elastic_train.replica.weights.frozen import rebuild_frozen
@@ -140,13 +135,9 @@ class ElasticTrainer(PaddingTrainer):
                     open_file=RelayedLines,
                 )
             )
-        self._data_ranks = len(set(batch_ranks)) * self.parallel_dims.cp
+        data_ranks = len(set(batch_ranks)) * self.parallel_dims.cp
+        self.step_parts = TitanStep(self, config, data_ranks=data_ranks, counts_data=self.counts_data)
         self._garbage = GarbageCollector(self.gc_handler)
-        self._tokens_before_step = 0
-        self._batches: Iterator[Any] = iter(())
-        self._losses: list[torch.Tensor] = []
-        self._grad_norm: float | None = None
-        self.step_parts = StepParts(self, self._data_ranks)
 
         check_vocabulary(
             model_title(config.model),
@@ -223,48 +214,27 @@ class ElasticTrainer(PaddingTrainer):
             has_trained=has_trained,
         )
 
-    @contextmanager
-    def training(self, batches: Iterable[Batch]) -> Iterator[Callable[[], None]]:
-        with self.config.profiler.build(global_step=self.step, base_folder=self.config.dump_folder) as profiler:
-            self._batches = self.batch_generator(batches)
-            yield profiler.step
-
-    def run_step(self, engine: OuterSync) -> StepResult:
-        self._garbage.collect_if_due()
-        self._tokens_before_step = self.ntokens_seen
-        self._losses.clear()
-        self._grad_norm = None
-        try:
-            engine.run_step(lambda: self.train_step(self._batches))
-        except DataloaderExhaustedError as error:
-            raise DataError(
-                f"the dataset ended at step {self.step} of {self.context.schedule.steps}: "
-                "lower training.steps or add data"
-            ) from error
-        except RuntimeError as error:
-            # The next sync fences this replica. Unlike a restart, that keeps its last commit.
-            if not (is_non_finite_loss(error) and self.context.config.diloco.traits.retries_syncs):
-                raise
-            # Other pipeline stages have logged the step, which may take all ranks.
-            self.metrics_processor.log(self.step, math.nan, math.nan, math.nan)
-        tokens = self._step_tokens
-        self._tokens_before_step = self.ntokens_seen
-        # A rank's loss is only its share of the replica's mean, so scale it by the number of data ranks.
-        loss = torch.stack(self._losses).sum() * self._data_ranks if self._losses else None
-        return StepResult(tokens, loss, self._grad_norm)
+    def train_all(self, steps: Steps) -> TrainEnd:
+        """Run the loop's passes, until it ends."""
+        with ExitStack() as profiling:
+            profiler = None
+            for next_pass in steps:
+                # Only now does a joiner know its step.
+                profiler = profiler or profiling.enter_context(
+                    self.config.profiler.build(global_step=self.step - 1, base_folder=self.config.dump_folder)
+                )
+                with self._own_random_numbers():
+                    result = None if next_pass is None else self.step_parts.run_pass(next_pass)
+                if steps.step(result):
+                    profiler.step()
+                    self._garbage.collect_if_due()
+        assert steps.end is not None
+        return steps.end
 
     def on_first_step(self) -> None:
         set_pg_timeouts(timedelta(seconds=self.config.comm.train_timeout_seconds), self.parallel_dims)
         if titan_fixes.DEVICE.kind != "cpu":
             self._memory_need.record(torch.cuda.memory_reserved(self.device))
-
-    def forward_backward_step(self, **batch: Any) -> torch.Tensor:
-        """Run torchtitan's step and keep the loss on the device: reading it would wait for the accelerator."""
-        with self._own_random_numbers():
-            loss = super().forward_backward_step(**batch)
-        if not self.parallel_dims.pp_enabled or self.pp_has_last_stage:
-            self._losses.append(loss.detach().clone())
-        return loss
 
     @contextmanager
     def _own_random_numbers(self) -> Iterator[None]:
@@ -273,7 +243,8 @@ class ElasticTrainer(PaddingTrainer):
         if not (is_wrapped(config.model) or config.training.loss):
             yield
             return
-        place = (config.debug.seed or 0, self.context.incarnation.slot, self.context.rank, self.step, self._step_tokens)
+        slot, rank = self.context.incarnation.slot, self.context.rank
+        place = (config.debug.seed or 0, slot, rank, self.step, self.loop.step_tokens)
         # Afterwards all are alike again, for the optimizers of ranks that hold the same shard.
         with torch.random.fork_rng(devices=[] if on_cpu else [self.device]):
             torch.manual_seed(combine(place))
@@ -285,20 +256,14 @@ class ElasticTrainer(PaddingTrainer):
         self.lr_schedulers.follow(live.config if has_changed else None, live.first_config.optimizer.lr)
 
     def _write_metrics(self, record: dict[str, Any], metrics: LineFile) -> None:
-        """Append a logged step to metrics.jsonl. ``train_step`` logs before its tokens are counted."""
-        self._grad_norm = record["grad_norm"]
+        """Append a logged step to metrics.jsonl."""
         metrics.append(
             {
                 "t": round(runtime.now(), 6),
                 "replica": self.context.incarnation.slot,
                 "incarnation": self.context.incarnation.number,
                 "outer_step": self.loop.outer_step,
-                "tokens": self.loop.tokens_trained + self._step_tokens,
+                "tokens": self.loop.tokens_trained,
                 **record,
             }
         )
-
-    @property
-    def _step_tokens(self) -> int:
-        """The replica's tokens in the running inner step so far."""
-        return (self.ntokens_seen - self._tokens_before_step) * self._data_ranks

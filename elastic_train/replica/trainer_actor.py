@@ -114,11 +114,13 @@ class TrainerActor(Actor):
     def train(self, late: bool) -> TrainEnd:
         """Train until the run ends or the replica drains."""
         from elastic_train.replica.orphan import OrphanGuard
+        from elastic_train.replica.steps import Steps
 
+        assert self._trainer is not None, "build comes first"
         self._guard = OrphanGuard(self._loop())
         with self._report_errors():
             drain_request.current_request().accepts_sigterm = True
-            return self._loop().run(late)
+            return self._trainer.train_all(Steps(self._loop().run(late)))
 
     @endpoint
     def save(self, full: bool) -> str | None:
@@ -188,9 +190,9 @@ class TrainerActor(Actor):
         )
         if rank == incarnation.ranks.start and (reason := os.environ.get(NOT_FORKED_VARIABLE)):
             events.emit("note", text=f"replica {incarnation.slot} starts slowly, as its ranks are not forked: {reason}")
-        from elastic_train import titan_fixes
+        from elastic_train.device import detect
 
-        heartbeat = Heartbeat(incarnation.heartbeat_file(rank), has_accelerator=titan_fixes.DEVICE.kind != "cpu")
+        heartbeat = Heartbeat(incarnation.heartbeat_file(rank), has_accelerator=detect().kind != "cpu")
         monitor = RankMonitor(
             heartbeat, events, SystemClock(), incarnation.skipped_records, incarnation.suspect_records
         )

@@ -17,7 +17,6 @@ from torch import nn
 from elastic_train.data.loader import ElasticDataLoader
 from elastic_train.data.position import PositionTable
 from elastic_train.diloco.revision import LiveConfig, Revision
-from elastic_train.replica.titan.lr_schedule import lr_step, set_lr_step
 from elastic_train.tensors.shards import StateMismatch, load_optimizer, local, raw_bytes
 
 if TYPE_CHECKING:
@@ -39,7 +38,8 @@ class TrainingState:
 
     model_parts: Sequence[nn.Module]
     optimizers: OptimizersContainer
-    lr_schedulers: LRSchedulersContainer
+    lr_schedulers: LRSchedulersContainer | None
+    """None: a script sets the learning rate itself."""
     dataloader: ElasticDataLoader
     counters: StepCounters
     live: LiveConfig
@@ -120,6 +120,31 @@ def load_moments(optimizers: OptimizersContainer, tensors: Mapping[str, torch.Te
             raise StateMismatch(f"the peer's optimizers have a parameter {number}.{index}, ours have none") from None
     for optimizer, source in zip(optimizers, sources, strict=True):
         load_optimizer(optimizer, source)
+
+
+def set_lr_step(schedulers: LRSchedulersContainer | None, step: int) -> None:
+    """Set every LR schedule to ``step`` finished inner steps, and write its rate to its optimizer.
+
+    Loading a schedule's state alone leaves the old rate in the optimizer until the schedule next steps, so the
+    next inner step would train with it.
+    """
+    if schedulers is None:
+        return
+    schedulers.load_state_dict({"last_epoch": step})
+    for scheduler in schedulers:
+        for group, rate in zip(scheduler.optimizer.param_groups, scheduler.get_last_lr(), strict=True):
+            group["lr"] = rate
+
+
+def move_lr_to(schedulers: LRSchedulersContainer | None, step: int) -> None:
+    """As ``set_lr_step``, but quick if the schedules are there already."""
+    if lr_step(schedulers) != step:
+        set_lr_step(schedulers, step)
+
+
+def lr_step(schedulers: LRSchedulersContainer | None) -> int:
+    """Return the number of finished inner steps in the LR schedule."""
+    return 0 if schedulers is None else int(schedulers.state_dict()["last_epoch"])
 
 
 def largest_lr(optimizers: OptimizersContainer, model_parts: Sequence[nn.Module]) -> float:

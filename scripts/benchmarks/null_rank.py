@@ -41,6 +41,7 @@ from elastic_train.replica.incarnation import Incarnation, SegmentPaths
 from elastic_train.replica.trainer import ElasticTrainer
 from elastic_train.replica.trainer_actor import set_torchrun_env, use_agent_store
 from elastic_train.storage.line_file import LineFile
+from scripts.benchmarks.overhead_replica import run_inner_step
 from scripts.testbed.null_device.runtime import Counts, counted, totals
 
 
@@ -137,20 +138,19 @@ def _train_intervals(trainer: ElasticTrainer, config: RunConfig) -> dict[str, Co
         engine.before_optimizer()
 
     engine.enter()
-    with trainer.training(trainer.dataloader):
-        while engine.outer_step < loop.context.schedule.outer_steps:
-            is_plain = engine.next_step == config.training.steps - 1
-            with counted() as counts:
-                if is_sync := engine.due:
+    while engine.outer_step < loop.context.schedule.outer_steps:
+        is_plain = engine.next_step == config.training.steps - 1
+        with counted() as counts:
+            if is_sync := engine.due:
+                run_sync()
+            else:
+                run_inner_step(trainer)
+                if averages_gradients:
                     run_sync()
-                else:
-                    loop.run_inner_step()
-                    if averages_gradients:
-                        run_sync()
-            if is_sync and not averages_gradients:
-                figures["sync"] = counts
-            elif is_plain:
-                figures["step"] = counts
+        if is_sync and not averages_gradients:
+            figures["sync"] = counts
+        elif is_plain:
+            figures["step"] = counts
     return figures
 
 

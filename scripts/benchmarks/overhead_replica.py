@@ -10,7 +10,6 @@ import multiprocessing
 import os
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
 from dataclasses import replace
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -204,9 +203,6 @@ class _Bench:
             restored=None,
         )
         self._engines: dict[str, OuterSync] = {ELASTIC: elastic, STOCK: torchft, PLAIN: _alone(context.schedule)}
-        # The block lasts as long as the process.
-        self._training = ExitStack()
-        self._training.enter_context(self._trainer.training(self._trainer.dataloader))
 
     def enter(self) -> None:
         for arm in (ELASTIC, STOCK):
@@ -218,7 +214,7 @@ class _Bench:
         loop.engine = engine
         began = time.monotonic()
         while not engine.due:
-            loop.run_inner_step()
+            run_inner_step(self._trainer)
         trained = time.monotonic()
         sync = engine.sync()
         if arm != PLAIN:
@@ -228,6 +224,18 @@ class _Bench:
             # Otherwise the copy of the moments would overlap with the next interval's first step.
             engine.before_optimizer()
         return Stretch(trained - began, sync.wait_s, time.monotonic() - trained - sync.wait_s)
+
+
+def run_inner_step(trainer: ElasticTrainer) -> None:
+    """Train one inner step of the trainer's loop."""
+    from elastic_train.replica.incarnation import TrainResult
+    from elastic_train.replica.steps import Steps
+
+    def one_step() -> Any:
+        yield from trainer.loop.run_inner_step()
+        return TrainResult.LEFT
+
+    trainer.train_all(Steps(one_step()))
 
 
 def _alone(schedule: OuterSchedule) -> OuterSync:

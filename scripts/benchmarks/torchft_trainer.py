@@ -30,8 +30,8 @@ from elastic_train.config import RunConfig
 from elastic_train.diloco.model_tensors import synced_tensors
 from elastic_train.replica.engines.torchft.manager import listen_at
 from elastic_train.replica.engines.torchft.transport import MeteredHTTPTransport
-from elastic_train.replica.titan.lr_schedule import lr_step, set_lr_step
 from elastic_train.replica.titan.translate import translate
+from elastic_train.replica.training_state import lr_step, set_lr_step
 from elastic_train.tensors.shards import local
 from scripts.benchmarks.baseline_trainer import BaselineTrainer, in_order_of_run
 from scripts.benchmarks.checkpoint_progress import RESUMED, TRAINED

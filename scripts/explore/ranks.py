@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any, ClassVar, Protocol
 
 import torch
 
-from elastic_train.diloco.engine import Sync
+from elastic_train.diloco.engine import Passes, Sync
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.events import Record
 from elastic_train.replica.drain_request import DrainRequest
@@ -103,18 +104,11 @@ class Rank(TrainerActor):
         )
         trainer = Trainer(context, observer.batches, observer.step_s, self._on_pass)
         self.loop = _Loop(self, trainer, builder, events=events, drain_request=self.drain_request)
-        self._trainer: Any = _Closing(self.loop)
+        self._trainer: Any = SimpleNamespace(loop=self.loop, close=self.loop.close, train_all=trainer.train_all)
 
     def _on_pass(self) -> None:
         while self.in_next_pass:
             self.in_next_pass.pop()()
-
-
-class _Closing:
-    """What the actor needs of an ``ElasticTrainer``."""
-
-    def __init__(self, loop: TrainingLoop) -> None:
-        self.loop, self.close = loop, loop.close
 
 
 class _Loop(TrainingLoop):
@@ -137,7 +131,7 @@ class _Loop(TrainingLoop):
 
         return call_after_point
 
-    def run(self, late: bool = False) -> TrainEnd:
+    def run(self, late: bool = False) -> Passes[TrainEnd]:
         self._rank.has_begun = True
         return super().run(late)
 

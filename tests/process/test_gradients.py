@@ -22,7 +22,7 @@ TEMPLATE = (
 # Replica 2 computes NaN once at step 2, and twice at step 4.
 SLIPS = """
 def train_or_slip(self, micro_batch, train=GradientAdapter.train, steps=[2, 4, 4]):
-    result, step = train(self, micro_batch), self._state.counters.step
+    result, step = (yield from train(self, micro_batch)), self._state.counters.step
     if self._context.incarnation.slot == 2 and micro_batch == (2, 0) and step in steps:
         steps.remove(step)
         local(next(self._state.model_parts[0].parameters()).grad).fill_(float("nan"))

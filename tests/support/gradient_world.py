@@ -13,7 +13,7 @@ from torch import nn
 
 from elastic_train.config import DilocoConfig
 from elastic_train.diloco.common.connections import Connections
-from elastic_train.diloco.engine import Sync
+from elastic_train.diloco.engine import Passes, Sync
 from elastic_train.diloco.frozen import FrozenParameters
 from elastic_train.diloco.gradients.engine import GradientEngine
 from elastic_train.diloco.gradients.hooks import Clipping, PassResult
@@ -22,6 +22,7 @@ from elastic_train.diloco.gradients.shares import BatchShape, MicroBatch
 from elastic_train.diloco.interval import Trained
 from elastic_train.diloco.revision import Revision
 from tests.support.elastic_world import CONFIG, Replica, World
+from tests.support.steps import run_through
 
 GRADIENTS = replace(CONFIG, averaging="gradients", max_retries=4)
 SHAPE = BatchShape(replicas=3, passes=2, pass_tokens=8)
@@ -71,7 +72,8 @@ class GradientReplica(Replica):
             layout_digest=0,
         )
 
-    def train(self, micro_batch: MicroBatch) -> PassResult:  # type: ignore[override]
+    def train(self, micro_batch: MicroBatch) -> Passes[PassResult]:  # type: ignore[override]
+        yield
         inputs, labels = sample(micro_batch.slot, self.position[micro_batch.slot] + micro_batch.number)
         loss = nn.functional.cross_entropy(self.model(inputs), labels, reduction="sum") / SHAPE.tokens
         loss.backward()
@@ -81,13 +83,16 @@ class GradientReplica(Replica):
     def progress(self, slots: Collection[int]) -> torch.Tensor:  # type: ignore[override]
         return torch.tensor([[SHAPE.passes * (slot in slots)] for slot in range(SHAPE.replicas)])
 
-    def take_expert_counts(self) -> torch.Tensor:
+    def divisor(self) -> int:
+        return SHAPE.tokens
+
+    def take_tallies(self) -> torch.Tensor:
         return torch.zeros(0, dtype=torch.int64)
 
     def clipping(self) -> Clipping:
         return Clipping(MAX_NORM)
 
-    def optimize(self, outer_step: int, expert_counts: torch.Tensor | None) -> None:
+    def optimize(self, outer_step: int, tallies: torch.Tensor, *, moves_buffers: bool = True) -> None:
         self.optimizer.step()
 
     def load_counters(self, counters: Mapping[str, Any]) -> None:
@@ -118,7 +123,7 @@ class GradientReplica(Replica):
 
     def run_step(self) -> None:
         before = len(self.trained)
-        self.engine.run_step(list)
+        run_through(self.engine.run_passes(list))
         self.engine.step_ended(Trained(tokens=(len(self.trained) - before) * SHAPE.pass_tokens, seconds=0.0))
 
     def until_step(self, step: int) -> list[Sync]:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
-
 import errno
 import logging
 import re
@@ -11,12 +9,10 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import datasets
 from datasets.exceptions import DatasetNotFoundError
-from torchtitan.components.tokenizer import BaseTokenizer
-from torchtitan.hf_datasets.text_datasets import DATASETS
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data.files.layouts import has_fields
@@ -37,6 +33,9 @@ from elastic_train.data.shards.packing import Sample, ShardStream
 from elastic_train.data.shards.sequences import PackedConversations, SequenceShards, token_sample
 from elastic_train.data.sources import DataError, Source, with_template
 from elastic_train.data.tokenization.encoder import Encoder
+
+if TYPE_CHECKING:
+    from torchtitan.components.tokenizer import BaseTokenizer
 
 logger = logging.getLogger(__name__)
 
@@ -227,6 +226,9 @@ def _open_dataset(source: Source, patient: bool) -> _OpenedDataset:
                 prepared.files,
             )
         case "torchtitan":
+            from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest)
+            from torchtitan.hf_datasets.text_datasets import DATASETS
+
             entry = DATASETS[source.name]
             hub_answers.install()
             data = read_with_retries(source.name, lambda: entry.loader(source.path or entry.path), patient=patient)

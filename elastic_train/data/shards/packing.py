@@ -11,20 +11,16 @@ Byte-level tokenizers give the pieces the same tokens as the whole text, unless 
 
 from __future__ import annotations
 
-from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
-
 import logging
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import takewhile, zip_longest
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 import torch
-from torchtitan.components.loss import IGNORE_INDEX
-from torchtitan.components.tokenizer import BaseTokenizer
 
 from elastic_train.data import read_monitor
 from elastic_train.data.files.conversations import fault_of
@@ -35,7 +31,13 @@ from elastic_train.data.sources import DataError
 from elastic_train.data.tokenization.encoder import Encoder
 from elastic_train.data.tokenization.rendered import is_rendered
 
+if TYPE_CHECKING:
+    from torchtitan.components.tokenizer import BaseTokenizer
+
 logger = logging.getLogger(__name__)
+
+IGNORE_INDEX = -100
+"""The label of a token that does not count in the loss, in torch as in torchtitan."""
 
 _logged_faults: set[str] = set()
 

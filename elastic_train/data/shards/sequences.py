@@ -9,11 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from itertools import count, islice
 
-from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
-
 import numpy as np
 import torch
-from torchtitan.components.loss import IGNORE_INDEX
 
 from elastic_train.data import read_monitor
 from elastic_train.data.files.token_files import TokenError, TokenFiles
@@ -21,7 +18,7 @@ from elastic_train.data.host_cache.stored_texts import StoredTexts
 from elastic_train.data.host_cache.token_counts import rows_in_order
 from elastic_train.data.position import ShardPosition
 from elastic_train.data.shards.documents import Document, Shard
-from elastic_train.data.shards.packing import Sample, ShardStream
+from elastic_train.data.shards.packing import IGNORE_INDEX, Sample, ShardStream
 from elastic_train.data.shuffle import Indices, permuted, shuffle_key
 from elastic_train.data.sources import DataError
 

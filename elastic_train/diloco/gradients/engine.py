@@ -1,6 +1,6 @@
 """The engine for averaged gradients: every step is an outer step, and every replica makes the same optimizer step.
 
-The trainer's inner step only runs the passes (``run_step``). The sync that follows gets the sum, votes, and steps the
+The trainer's inner step only runs the passes (``run_passes``). The sync that follows gets the sum, votes, and steps the
 optimizer (``step``). That repeats in one group for as long as nothing changes. Otherwise the next sync meets a quorum
 (``standing_quorum``), and the replica trains whatever it lacks of its new share. ``docs/design.md`` has the design.
 
@@ -31,6 +31,7 @@ from elastic_train.diloco.engine import (
     NonFiniteUpdate,
     NoPeerState,
     OuterSync,
+    Passes,
     Sync,
     SyncFailed,
     SyncKind,
@@ -96,7 +97,7 @@ class GradientEngine(OuterSync):
         self._build_diloco = build_diloco
         self._successor: OuterSync = self
         self._opener = QuorumOpener(connections, hooks, shape)
-        self._runner = StepRunner(connections, state, hooks, shape)
+        self._runner = StepRunner(connections, state, hooks)
         self._commit_sums = CommitSums(connections, hooks, losses)
         self._heals = HealsInPlace(connections.sync_events, schedule.sync_every)
         self._donor = PieceDonor(state, self._make_header, connections.settings.transfers.idle_s, hooks.on_fault_point)
@@ -185,9 +186,12 @@ class GradientEngine(OuterSync):
             raise NoPeerState(f"no peer delivered a state within {timeout_s:g} s, or the steps with its peers failed")
         return healed
 
-    def run_step(self, train_step: Callable[[], None]) -> None:
+    def run_passes(self, own_passes: Callable[[], Passes[None]]) -> Passes[None]:
         quorum, own = self._quorum, [self._slot] if self._hooks.data_slot() == self._slot else []
-        self._runner.train(self._shape.of_slots(own) if quorum is None else quorum.shares[self._slot], quorum)
+        return self._runner.train(self._shape.of_slots(own) if quorum is None else quorum.shares[self._slot], quorum)
+
+    def run_step(self, train_step: Callable[[], None]) -> None:
+        """Do nothing: the optimizer needs the mean."""
 
     def step_ended(self, trained: Trained) -> None:
         self._is_due = True
@@ -412,7 +416,7 @@ class GradientEngine(OuterSync):
         """Step the optimizer with the mean. Return the gradient's norm."""
         grad_norm = self._runner.install(step)
         self._donor.withdraw()
-        self._hooks.optimize(step.outer_step, step.expert_counts)
+        self._hooks.optimize(step.outer_step, step.tallies)
         self._runner.discard()
         self._hooks.log_step(step.loss, step.max_loss, grad_norm)
         return grad_norm
@@ -561,7 +565,7 @@ class GradientEngine(OuterSync):
         self._end_quorum(is_intact=False)
         if self._connections.endpoint.server.make_snapshot is None:
             # DiLoCo was to take over.
-            self._runner = StepRunner(self._connections, self._state, self._hooks, self._shape)
+            self._runner = StepRunner(self._connections, self._state, self._hooks)
             self._connections.endpoint.server.make_snapshot = self._donor.make_snapshot
         self._runner.abandon()
         self._state.load(WHOLE, kept.tensors)
@@ -586,7 +590,7 @@ class GradientEngine(OuterSync):
         heal.follow(quorum.new_attempt().parent, quorum.participants)
         heal.await_copy()
         heal.poll(0.0)
-        self._runner.train(frozenset(), quorum)
+        self._runner.send_held(quorum)
         # The optimizer may run collectives inside the replica.
         overlaps = self._connections.config.overlap_backward
         while overlaps and heal.is_fetching and not self._replica_group.all(self._runner.mean.wait(0.0)):

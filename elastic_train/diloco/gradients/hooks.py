@@ -7,7 +7,7 @@ from typing import Any, NamedTuple, Protocol
 
 import torch
 
-from elastic_train.diloco.engine import LoopHooks, Sync
+from elastic_train.diloco.engine import LoopHooks, Passes, Sync
 from elastic_train.diloco.gradients.shares import BatchShape, MicroBatch
 
 
@@ -15,7 +15,7 @@ class PassResult(NamedTuple):
     """One rank's share of a forward and backward pass. The shares of a replica's ranks add up."""
 
     loss: torch.Tensor | None
-    """The sum over the labels, divided by ``BatchShape.tokens``. None on a pipeline stage without the loss."""
+    """The sum over the labels, divided by the pass's divisor. None on a pipeline stage without the loss."""
     labels: int
 
 
@@ -30,8 +30,11 @@ class Clipping(NamedTuple):
 class StepHooks(LoopHooks, Protocol):
     """All ranks of a replica make the same calls in the same order, but a server's thread reads the counters."""
 
-    def train(self, micro_batch: MicroBatch) -> PassResult:
-        """Run a pass on a micro-batch of the next step, and add its gradients, divided by ``BatchShape.tokens``."""
+    def train(self, micro_batch: MicroBatch) -> Passes[PassResult]:
+        """Run a pass on a micro-batch of the next step, and add its gradients, divided by ``divisor``."""
+
+    def divisor(self) -> int:
+        """Return a number that stays the same in the whole run."""
 
     def progress(self, slots: Collection[int]) -> torch.Tensor:
         """Return this rank's share of the data that the next step takes from these slots (``PositionTable.delta``).
@@ -39,17 +42,21 @@ class StepHooks(LoopHooks, Protocol):
         The replica has trained a micro-batch of each.
         """
 
-    def take_expert_counts(self) -> torch.Tensor:
-        """Return the tokens that each expert got on this rank since the last call, as int64 ``[n]`` on any device."""
+    def take_tallies(self) -> torch.Tensor:
+        """Return what this rank's passes since the last call add to a step beside their gradients.
+
+        That is int64 ``[n]`` on any device, such as the tokens that each expert got. Integers add up in any order.
+        """
 
     def clipping(self) -> Clipping:
         """Return how the gradients are clipped."""
 
-    def optimize(self, outer_step: int, expert_counts: torch.Tensor | None) -> None:
+    def optimize(self, outer_step: int, tallies: torch.Tensor, *, moves_buffers: bool = True) -> None:
         """Make the optimizer's step that leads to ``outer_step``, on the parameters that have a gradient.
 
         Args:
-            expert_counts: of this rank in all replicas. None: leave the experts' bias alone.
+            tallies: the sum of this rank's in all replicas.
+            moves_buffers: whether they change the model's buffers, such as the experts' bias.
         """
 
     def log_step(self, loss: float, max_loss: float, grad_norm: float) -> None:

@@ -286,7 +286,7 @@ class PiecewiseHeal:
 
     def _optimize(self, step: AveragedStep, *, is_first_piece: bool) -> None:
         """Step the parameters that have gradients. Buffers, revision and data positions belong to the first piece."""
-        self._hooks.optimize(step.outer_step, step.expert_counts if is_first_piece else None)
+        self._hooks.optimize(step.outer_step, step.tallies, moves_buffers=is_first_piece)
         if is_first_piece:
             self._connections.take_changes(step.known_changes, step.outer_step, step.participants)
             self._hooks.advance_data(step.outer_step, step.progress)

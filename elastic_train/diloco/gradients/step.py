@@ -20,10 +20,11 @@ from elastic_train.diloco.common.recent_syncs import WINDOW
 from elastic_train.diloco.common.reduce import Reducer
 from elastic_train.diloco.common.reports import OUTLIER_RATIO, MemberReport
 from elastic_train.diloco.compress import make_codec
+from elastic_train.diloco.engine import Passes
 from elastic_train.diloco.gradients.hooks import PassResult, StepHooks
 from elastic_train.diloco.gradients.mean import GradientMean
 from elastic_train.diloco.gradients.model_state import ModelState
-from elastic_train.diloco.gradients.shares import BatchShape, MicroBatch, Share
+from elastic_train.diloco.gradients.shares import MicroBatch, Share
 from elastic_train.diloco.gradients.standing_quorum import StandingQuorum
 from elastic_train.diloco.int_record import IntRecord, float_bits
 from elastic_train.exchange.communicator import ExchangeError
@@ -81,7 +82,7 @@ class AveragedStep:
     norm: float
     """Of the summed gradients."""
     progress: torch.Tensor
-    expert_counts: torch.Tensor
+    tallies: torch.Tensor
     ends_quorum: bool
     has_leaver: bool
     """Whether a member is drained."""
@@ -113,18 +114,18 @@ class StepOutcome:
 class StepRunner:
     """Makes the attempts of one rank. All ranks of a replica call each method together."""
 
-    def __init__(self, connections: Connections, state: ModelState, hooks: StepHooks, shape: BatchShape) -> None:
+    def __init__(self, connections: Connections, state: ModelState, hooks: StepHooks) -> None:
         self._connections = connections
         self._state = state
         self._hooks = hooks
-        self._shape = shape
+        self._divisor = hooks.divisor()
         self._clipping = hooks.clipping()
         config = connections.config
         codec = make_codec(config.gradient_compression)
         reducer = Reducer(connections.peer_group, codec, adds_in_order=connections.settings.adds_in_order)
         self.mean = GradientMean(state.parameters, reducer, config.bucket_mb << 20, self._clipping.stage_ranks)
         self._passes: dict[MicroBatch, PassResult] = {}
-        self._expert_counts = hooks.take_expert_counts().zero_()
+        self._tallies = hooks.take_tallies().zero_()
         self._recent_norms: deque[float] = deque(maxlen=WINDOW)
 
     @property
@@ -136,26 +137,30 @@ class StepRunner:
         """Drop the gradients."""
         self._state.drop_gradients()
         self._passes.clear()
-        self._expert_counts.zero_()
+        self._tallies.zero_()
 
-    def train(self, share: Share, quorum: StandingQuorum | None) -> None:
+    def train(self, share: Share, quorum: StandingQuorum | None) -> Passes[None]:
         """Train what this replica does not hold of its share. With a quorum, start the sum in the last pass."""
-        missing = sorted(share - self.held)
-        if missing and not self._passes:
+        if not (missing := sorted(share - self.held)):
+            self.send_held(quorum)
+            return
+        if not self._passes:
             # A joiner's throw-away step has left some.
             self._state.drop_gradients()
         # An evaluation counts tokens too.
-        self._hooks.take_expert_counts()
+        self._hooks.take_tallies()
         for micro_batch in missing[:-1]:
-            self._passes[micro_batch] = self._hooks.train(micro_batch)
-        if quorum is not None:
-            self.mean.start(quorum.weights, lambda: self._hooks.on_fault_point("reduce"))
-        if missing:
-            with self.mean.last_pass(overlaps=self._connections.config.overlap_backward):
-                self._passes[missing[-1]] = self._hooks.train(missing[-1])
-            self._expert_counts += self._hooks.take_expert_counts()
-        else:
-            self.mean.release()
+            self._passes[micro_batch] = yield from self._hooks.train(micro_batch)
+        self._start_sum(quorum)
+        with self.mean.last_pass(overlaps=self._connections.config.overlap_backward):
+            self._passes[missing[-1]] = yield from self._hooks.train(missing[-1])
+        self._tallies += self._hooks.take_tallies()
+
+    def send_held(self, quorum: StandingQuorum | None) -> None:
+        """Start the sum without a further pass."""
+        self._hooks.take_tallies()
+        self._start_sum(quorum)
+        self.mean.release()
 
     def finish(self, quorum: StandingQuorum, *, compares_states: bool, wants_quorum: bool) -> StepOutcome:
         """Wait for the sum, exchange the totals, and vote.
@@ -212,9 +217,13 @@ class StepRunner:
         self.mean.wait()
         self.discard()
 
+    def _start_sum(self, quorum: StandingQuorum | None) -> None:
+        if quorum is not None:
+            self.mean.start(quorum.weights, lambda: self._hooks.on_fault_point("reduce"))
+
     def _per_label(self, labels: int) -> float:
-        """Return the factor from a mean over the full batch's tokens to one over ``labels``."""
-        return self._shape.tokens / labels if labels else 1.0
+        """Return the factor from a sum over the hooks' divisor to a mean over ``labels``."""
+        return self._divisor / labels if labels else 1.0
 
     def _wait_for_sum(self, attempt: AttemptResult) -> float:
         self._connections.peer_group.await_work(self.mean.wait, self._hooks.on_alive)
@@ -225,7 +234,7 @@ class StepRunner:
             return 0.0
 
     def _exchange_totals(self, quorum: StandingQuorum, totals: _Totals) -> AveragedStep:
-        """Sum data positions and expert counts, and gather the members' totals, in one operation.
+        """Sum data positions and tallies, and gather the members' totals, in one operation.
 
         Raises:
             Objection: on every member that gets the result.
@@ -240,10 +249,10 @@ class StepRunner:
         )
         rows = torch.zeros(peer_group.world, len(fields(_Totals)), dtype=torch.int64)
         rows[peer_group.rank] = torch.tensor(replace(totals, is_outlier=is_outlier).to_ints())
-        parts = (rows, progress, self._expert_counts.cpu())
+        parts = (rows, progress, self._tallies.cpu())
         message = torch.cat([part.view(-1) for part in parts])
         peer_group.all_reduce(message, metadata=True)
-        rows, progress, expert_counts = (
+        rows, progress, tallies = (
             flat.view_as(part)
             for flat, part in zip(message.split_with_sizes([p.numel() for p in parts]), parts, strict=True)
         )
@@ -263,7 +272,7 @@ class StepRunner:
             max_loss=max(participant.loss * self._per_label(participant.labels) for participant in participants),
             norm=math.sqrt(totals.squares),
             progress=progress,
-            expert_counts=expert_counts,
+            tallies=tallies,
             ends_quorum=any(member.wants_quorum for member in members),
             has_leaver=any(member.is_draining for member in members),
             known_changes=quorum.known_changes,

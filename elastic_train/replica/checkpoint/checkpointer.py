@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-from elastic_train import runtime
-
-from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
-
 import logging
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from torchtitan.config import TORCH_DTYPE_MAP
+import torch
 
+from elastic_train import runtime
 from elastic_train.config import CheckpointConfig
 from elastic_train.config.live import SYNC_EVERY
 from elastic_train.data.run_data import DATA_FILE
@@ -162,7 +159,7 @@ class Checkpointer:
     def _copy_state(self, engine: OuterSync, full: bool, copies: HostCopies) -> dict[str, Any] | None:
         """Return the checkpoint's entries on the host; None if any rank fails to copy them."""
         entries: dict[str, Any] | None = None
-        diloco, dtype = self._context.config.diloco, TORCH_DTYPE_MAP[self._settings.export_dtype]
+        diloco, dtype = self._context.config.diloco, getattr(torch, self._settings.export_dtype)
         try:
             if full:
                 entries = copy_full_state(self._state, engine, diloco, copies)
@@ -173,7 +170,7 @@ class Checkpointer:
         return entries if self._context.replica_group.all(entries is not None and engine.has_sound_frozen()) else None
 
     def _estimate_bytes(self, full: bool) -> int:
-        dtype = None if full else TORCH_DTYPE_MAP[self._settings.export_dtype]
+        dtype = None if full else getattr(torch, self._settings.export_dtype)
         return estimated_bytes(self._state, self._context.config, self._context.replica_group, dtype)
 
     def _record_progress(self) -> None:

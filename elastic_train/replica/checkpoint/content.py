@@ -15,8 +15,6 @@ Frozen parameters are only at the top level. Earlier releases have put them into
 
 from __future__ import annotations
 
-from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
-
 import itertools
 import warnings
 from collections import defaultdict
@@ -31,9 +29,6 @@ import torch.distributed.checkpoint as dcp
 from torch import nn
 from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.tensor import DTensor
-from torchtitan.components.checkpoint import DATALOADER, LR_SCHEDULER, OPTIMIZER, TRAIN_STATE
-from torchtitan.components.checkpointer.utils import canonical_fqn
-from torchtitan.models.common.attention import FusedQKVLinear
 
 from elastic_train.config import ConfigError, DilocoConfig, RunConfig
 from elastic_train.config.engines import OuterStateKind
@@ -42,6 +37,7 @@ from elastic_train.diloco.common.recent_syncs import RecentSyncs
 from elastic_train.diloco.engine import OuterSync
 from elastic_train.diloco.model_tensors import (
     CARRIED,
+    canonical_fqn,
     frozen_parameters,
     persistent_buffers,
     synced_tensors,
@@ -54,15 +50,16 @@ from elastic_train.replica.checkpoint.host_copies import HostCopies, SnapshotPos
 from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.replica.checkpoint.tensor_files import tensor_reader
 from elastic_train.replica.own_code.optimizer_numbers import IN_GROUP
-from elastic_train.replica.titan.lr_schedule import set_lr_step
 from elastic_train.replica.titan.muon import Muon
-from elastic_train.replica.training_state import TrainingState
+from elastic_train.replica.training_state import TrainingState, set_lr_step
 from elastic_train.storage.store_path import Location
 from elastic_train.tensors.shards import local
 
 Flat = Mapping[str, torch.Tensor]
 """A float32 tensor for each fragment, by its number (``OuterSync.anchor``)."""
 
+OPTIMIZER, LR_SCHEDULER, DATALOADER, TRAIN_STATE = "optimizer", "lr_scheduler", "dataloader", "train_state"
+"""As in torchtitan, which a script's rank does not import."""
 OUTER_ANCHOR = "outer_anchor"
 OUTER_MOMENTUM = "outer_momentum"
 
@@ -99,7 +96,7 @@ def copy_full_state(
     return {
         **{name: copies.of(value) for name, value in _entries_to_write(parts)},
         OPTIMIZER: copies.of(state.optimizers.state_dict()),
-        LR_SCHEDULER: copies.of(state.lr_schedulers.state_dict()),
+        LR_SCHEDULER: {} if state.lr_schedulers is None else copies.of(state.lr_schedulers.state_dict()),
         # Not the current positions: data read during a sync is not in the anchor.
         DATALOADER: state.dataloader.committed.tensors(),
         TRAIN_STATE: asdict(state.counters),
@@ -192,8 +189,9 @@ def _entries_to_write(model_parts: Sequence[nn.Module]) -> Iterator[tuple[str, A
                     del entries[name]
 
     with ExitStack() as hooks:
-        for module in nn.ModuleList(model_parts).modules():
-            if isinstance(module, FusedQKVLinear):
+        modules: Iterator[Any] = nn.ModuleList(model_parts).modules()
+        for module in modules:
+            if hasattr(module, "wqkv"):
                 hooks.enter_context(module.register_state_dict_post_hook(keep_on_one_rank))
         entries = model_entries(model_parts)
     return ((name, entries.pop(name)) for name in list(entries))

@@ -7,10 +7,6 @@ waits for storage.
 
 from __future__ import annotations
 
-from elastic_train import runtime
-
-from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
-
 import contextlib
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -22,6 +18,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 
+from elastic_train import runtime
 from elastic_train.device import side_stream
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.replica.checkpoint.completion import finish

@@ -18,13 +18,11 @@ from collections.abc import Mapping, MutableMapping
 from importlib.metadata import version
 from pathlib import Path
 
-from elastic_train import runtime
-
-from elastic_train import titan_fixes  # isort: skip
-
 import torch
 
+from elastic_train import runtime
 from elastic_train.config import RunConfig
+from elastic_train.device import detect
 from elastic_train.events import EventWriter
 from elastic_train.replica.compilation.archive import LIMIT_BYTES, Archive, DamagedArchive, cache_files
 from elastic_train.storage.atomic_file import write_atomically
@@ -40,7 +38,7 @@ _PATH_BYTES = 160
 
 def compiles(config: RunConfig) -> bool:
     """Return whether this rank compiles. On an accelerator torchtitan always compiles flex attention."""
-    return config.compile.enable or titan_fixes.DEVICE.kind != "cpu"
+    return config.compile.enable or detect().kind != "cpu"
 
 
 def has_own_cache(environ: Mapping[str, str] = os.environ) -> bool:
@@ -57,7 +55,7 @@ def archive_name(rank: int, local_rank: int) -> str:
 
     Ranks differ by their pipeline stage, their process groups and the number of their device.
     """
-    if titan_fixes.DEVICE.kind == "cpu":
+    if detect().kind == "cpu":
         # The C++ is compiled for the instructions of this processor, and torch's own keys do not name them all.
         instructions = sorted(
             name for name, is_supported in torch.cpu.get_capabilities().items() if is_supported is True

@@ -15,7 +15,7 @@ To add an engine (``tests/unit/replica/engines/test_factory.py`` adds a small on
 4. List the folder in import-linter's contract on engines (``pyproject.toml``).
 
 ``TrainingLoop.apply_sync`` updates step, learning rate and data by the ``SyncKind`` that the engine returns. An
-engine may run the passes of a step itself (``LoopCallbacks.step_parts``), log only some commits (``Sync.is_logged``),
+engine may choose the passes of a step itself (``run_passes``), log only some commits (``Sync.is_logged``),
 and hand the run over to another (``successor``). ``diloco/gradients/`` does all three. Estimates of an engine's speed
 belong in ``tools/planning/`` and ``tools/simulation/``.
 """

@@ -10,18 +10,18 @@ from functools import partial
 import torch
 import torch.distributed as dist
 
-from elastic_train import titan_fixes
 from elastic_train.config import DilocoConfig
 from elastic_train.data.loader import Batch
-from elastic_train.device import Device
-from elastic_train.diloco.engine import FaultHook, OuterSync, Sync
+from elastic_train.device import Device, detect
+from elastic_train.diloco.engine import FaultHook, OuterSync, Passes, Sync
+from elastic_train.diloco.gradients.hooks import PassResult
 from elastic_train.events import EventWriter
 from elastic_train.exchange.libraries import accelerator_library
 from elastic_train.exchange.reconfigurable_group import Ended, Group, none_ended
 from elastic_train.replica.checkpoint.content import OuterContent
 from elastic_train.replica.incarnation import Incarnation
 from elastic_train.replica.rank_context import RankContext
-from elastic_train.replica.titan.step_parts import StepParts
+from elastic_train.replica.steps import Pass, StepParts
 from elastic_train.replica.training_state import TrainingState
 
 
@@ -40,6 +40,8 @@ class LoopCallbacks:
     log_commit: Callable[[Sync], None]
     """Logs the last commit, if the engine has returned it as not logged. All ranks must call it."""
     step_parts: StepParts
+    run_pass: Callable[[Pass], Passes[PassResult]]
+    """Has the trainer run a pass."""
     gate: Callable[[Iterable[Batch]], Iterable[Batch]]
     """Holds each batch back until all ranks have theirs (``DataGate``)."""
     counts_data: bool
@@ -74,7 +76,7 @@ class EngineBuilder(ABC):
 
     def make_group(self, context: RankContext) -> Group:
         """Make the group that connects this rank to the same rank of other replicas. The trainer may abort it."""
-        return make_group(context.config.diloco, titan_fixes.DEVICE, context.device)
+        return make_group(context.config.diloco, detect(), context.device)
 
     def await_prefetch(self, context: RankContext, is_draining: Callable[[], bool]) -> None:
         """On a joiner, after its throw-away step: wait for the transfer that ``prepare`` has begun."""

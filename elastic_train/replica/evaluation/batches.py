@@ -12,9 +12,7 @@ import logging
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from torchtitan.components.loss import IGNORE_INDEX
-
-from elastic_train.data.loader import Batch, ElasticDataLoader
+from elastic_train.data.loader import Batch, ElasticDataLoader, count_labels
 from elastic_train.data.position import PositionTable, ShardPosition
 from elastic_train.diloco.replica_group import ReplicaGroup
 
@@ -81,7 +79,7 @@ class HeldOutData:
             assert self._loader is not None
             inputs, labels = batch or self._loader.empty_batch()
             drawn += 1
-            self.tokens += int((labels != IGNORE_INDEX).sum())
+            self.tokens += count_labels([(inputs, labels)])
             yield inputs, labels
 
     def _restart(self, settings: dict[str, Any]) -> Iterator[Batch]:

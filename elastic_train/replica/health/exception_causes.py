@@ -46,18 +46,11 @@ def of_exception(error: BaseException, *, proven: bool = False) -> str:
     text = f"{type(error).__name__}: {error}"
     if isinstance(error, torch.AcceleratorError | AcceleratorMissing) or _DEVICE_WORDS.search(text):
         return "device_error"
-    if is_non_finite_loss(error):
-        return "non_finite"
     if isinstance(error, RuntimeError | TimeoutError | OSError) and _COMM_WORDS.search(text):
         return "comm_error"
     if isinstance(error, DataError) or type(error).__module__.partition(".")[0] in _DATA_LIBRARIES:
         return "data_error"
     return "exception"
-
-
-def is_non_finite_loss(error: BaseException) -> bool:
-    """Return whether it is the one with which torchtitan ends a logged step, after the optimizer has stepped."""
-    return isinstance(error, RuntimeError) and "Loss is not finite" in str(error)
 
 
 def is_io_error(error: BaseException) -> bool:

@@ -16,7 +16,7 @@
 - ``throw_away_step``: a joiner's step on dummy data, which compiles and allocates
 - ``garbage``: when a rank collects its reference cycles
 - ``comm_traces``: the folder of the flight recorder, made without waiting for it
-- ``step_parts``: torchtitan's step in its parts, for averaged gradients
+- ``step_parts``: torchtitan's step in its parts, as the training loop needs them
 - ``plain_training``: a config under torchtitan's own loop, as a baseline
 - ``step_metrics``: metrics for the console, TensorBoard and ``metrics.jsonl``
 """

@@ -11,6 +11,7 @@ from torchtitan.components.optimizer import LRSchedulersContainer, OptimizersCon
 
 from elastic_train.config import RunConfig
 from elastic_train.config.derived import learning_rate
+from elastic_train.replica.training_state import lr_step, set_lr_step
 
 
 class LRSchedule(LRSchedulersContainer):
@@ -49,26 +50,3 @@ class LRSchedule(LRSchedulersContainer):
 
     def get_metrics(self) -> dict[str, float]:
         return {self.metric: float(self.schedulers[0].get_last_lr()[0])}
-
-
-def set_lr_step(schedulers: LRSchedulersContainer, step: int) -> None:
-    """Set every LR schedule to ``step`` finished inner steps, and write its rate to its optimizer.
-
-    Loading a schedule's state alone leaves the old rate in the optimizer until the schedule next steps, so the
-    next inner step would train with it.
-    """
-    schedulers.load_state_dict({"last_epoch": step})
-    for scheduler in schedulers:
-        for group, rate in zip(scheduler.optimizer.param_groups, scheduler.get_last_lr(), strict=True):
-            group["lr"] = rate
-
-
-def move_lr_to(schedulers: LRSchedulersContainer, step: int) -> None:
-    """As ``set_lr_step``, but quick if the schedules are there already."""
-    if lr_step(schedulers) != step:
-        set_lr_step(schedulers, step)
-
-
-def lr_step(schedulers: LRSchedulersContainer) -> int:
-    """Return the number of finished inner steps in the LR schedule."""
-    return int(schedulers.state_dict()["last_epoch"])

@@ -15,13 +15,13 @@ from typing import Any
 
 import torch
 from torch import nn
-from torchtitan.components.checkpointer.utils import canonical_fqn
 from torchtitan.components.optimizer import OptimizersContainer
 from torchtitan.models.common.attention import FusedQKVLinear
 from torchtitan.models.gpt_oss.moe import GptOssGroupedExperts
 
 from elastic_train.config import OptimizerConfig
 from elastic_train.config.section import is_function
+from elastic_train.diloco.model_tensors import canonical_fqn
 from elastic_train.replica.own_code.functions import import_function
 from elastic_train.replica.own_code.optimizer_numbers import carry_numbers
 from elastic_train.replica.titan.muon import Muon

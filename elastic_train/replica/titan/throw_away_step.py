@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from elastic_train import titan_fixes  # isort: skip  (must come before the rest of torchtitan)
+from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
 from contextlib import nullcontext
 
@@ -10,20 +10,8 @@ import torch
 from torchtitan.models.common.moe import MoE
 from torchtitan.trainer import Trainer
 
-from elastic_train.config import RunConfig
-from elastic_train.config.model.parameter_count import total
-from elastic_train.config.model.schema import shape_of
 from elastic_train.replica.titan.models import routing_evenly
 from elastic_train.tensors.shards import local
-
-_LARGE_NUMEL = 10_000_000
-"""Parameters of a rank."""
-
-
-def builds_slowly(config: RunConfig) -> bool:
-    """Return False for a small model on a CPU. A throw-away step or a prefetch would only delay its return."""
-    numel = total(shape_of(config.model)) // config.orchestrator.procs_per_replica
-    return titan_fixes.DEVICE.kind != "cpu" or config.compile.enable or numel >= _LARGE_NUMEL
 
 
 def throw_away_step(trainer: Trainer) -> None:

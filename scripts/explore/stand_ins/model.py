@@ -19,7 +19,6 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
 from copy import copy
 from datetime import timedelta
 from itertools import count, islice
@@ -30,18 +29,20 @@ import torch
 from torch import nn
 
 from elastic_train.config import DilocoConfig
+from elastic_train.config.derived import global_step_tokens
 from elastic_train.data.loader import Batch, ElasticDataLoader
 from elastic_train.data.position import ShardPosition
 from elastic_train.data.shards.opening import Samples, ShardSamples
 from elastic_train.diloco.common.recent_syncs import RecentSyncs
 from elastic_train.diloco.engine import OuterSync
-from elastic_train.diloco.gradients.hooks import Clipping
+from elastic_train.diloco.gradients.hooks import Clipping, PassResult
 from elastic_train.diloco.updates.outer_state import FlatFragment
 from elastic_train.replica.checkpoint.content import OuterContent
 from elastic_train.replica.checkpoint.host_copies import HostCopies
 from elastic_train.replica.checkpoint.storage import Checkpoint
-from elastic_train.replica.loop import StepResult
+from elastic_train.replica.incarnation import TrainEnd
 from elastic_train.replica.rank_context import RankContext
+from elastic_train.replica.steps import Pass, StepResult, Steps
 from elastic_train.replica.training_state import StepCounters, TrainingState, load_moments, moments
 from elastic_train.tensors.whole_matrices import Fusion
 from scripts.explore.kernel import KERNEL
@@ -128,7 +129,7 @@ class _Model(nn.Module):
 
 
 class _Optimizer:
-    """SGD with momentum and a rate of 1. It is also the container of the optimizers and of their schedules."""
+    """SGD with momentum and a rate of 1. It is also the container of the optimizers."""
 
     def __init__(self, parameters: Iterable[nn.Parameter], matrices: Sequence[torch.Tensor]) -> None:
         self._matrices = matrices
@@ -169,30 +170,8 @@ class _Optimizer:
                 parameter.data.sub_(momentum.mul_(MOMENTUM).add_(parameter.grad))
 
 
-class _Schedulers:
-    """A constant rate, which only counts its steps."""
-
-    def __init__(self) -> None:
-        self._state = {"last_epoch": 0}
-
-    def __iter__(self) -> Iterator[Any]:
-        return iter(())
-
-    def state_dict(self) -> dict[str, int]:
-        return self._state
-
-    def load_state_dict(self, state: dict[str, int]) -> None:
-        self._state = state
-
-    def step(self) -> None:
-        self._state = {"last_epoch": self._state["last_epoch"] + 1}
-
-    def get_metrics(self) -> dict[str, float]:
-        return {}
-
-
 class Trainer:
-    """Implements ``loop.ModelTrainer``, and ``StepParts`` for averaged gradients."""
+    """Implements ``loop.ModelTrainer``, and ``StepParts``."""
 
     counts_data = True
     passes = divisible_rows = 1
@@ -207,7 +186,9 @@ class Trainer:
         self._weights = batches
         self._step_s = step_s
         self._on_pass = on_pass
-        self._batches: Iterator[Batch] = iter(())
+        self._is_alone = False
+        """Whether its steps are those of DiLoCo."""
+        self._samples: tuple[Sample, ...] = ()
         self._fsdp = DISTRIBUTED.new_group(backend="gloo", timeout=timedelta(seconds=config.comm.train_timeout_seconds))
         has_frozen, has_matrices = bool(config.model.n_frozen_parameters), config.diloco.isotropic_gain > 0
         self._model = model = _Model(layers_of(config.diloco), has_frozen, has_matrices)
@@ -223,7 +204,7 @@ class Trainer:
         self.state = TrainingState(
             model_parts=[model],
             optimizers=self._optimizer,
-            lr_schedulers=_Schedulers(),
+            lr_schedulers=None,
             dataloader=ElasticDataLoader(
                 loader, dp_world_size=ranks, dp_rank=context.rank, tokenizer=None, seq_len=1, local_batch_size=1
             ),
@@ -248,16 +229,11 @@ class Trainer:
     def make_evaluator(self, *_: object) -> None:
         return None
 
-    @contextmanager
-    def training(self, batches: Iterable[Batch]) -> Iterator[Callable[[], None]]:
-        self._batches = iter(batches)
-        yield lambda: None
-
-    def run_step(self, engine: OuterSync) -> StepResult:
-        before = self.state.counters.ntokens_seen
-        engine.run_step(self._train_step)
-        tokens = (self.state.counters.ntokens_seen - before) * self.context.replica_group.ranks
-        return StepResult(tokens, self._loss(), None)
+    def train_all(self, steps: Steps) -> TrainEnd:
+        for next_pass in steps:
+            steps.step(None if next_pass is None else self._run_pass(next_pass))
+        assert steps.end is not None
+        return steps.end
 
     def _loss(self) -> torch.Tensor | None:
         if not self._weights.poison:
@@ -267,12 +243,6 @@ class Trainer:
 
     def on_first_step(self) -> None:
         """Do nothing: no step compiles."""
-
-    def _train_step(self) -> None:
-        samples = self._compute(next(self._batches))
-        own = self._weights.weight_of_training(samples) if self.context.rank == 0 else 0
-        self._optimizer.step(self._fsdp.start("training", own)()[0])
-        self.state.lr_schedulers.step()
 
     def _compute(self, batch: Batch) -> tuple[Sample, ...]:
         """Take the time of a pass, and return the samples of all ranks."""
@@ -288,15 +258,37 @@ class Trainer:
     def read(self, batches: Iterable[Batch]) -> list[list[Batch]]:
         return [list(islice(batches, 1))]
 
-    def run_pass(self, batches: Sequence[Batch], divisor: torch.Tensor) -> torch.Tensor | None:
-        weights = [self._weights.weight_of_gradient(sample) for sample in self._compute(batches[0])]
+    def begin_step(self, by_pass: object) -> torch.Tensor:
+        self._is_alone = True
+        return _LABEL
+
+    def finish_step(self, results: object) -> StepResult:
+        own = self._weights.weight_of_training(self._samples) if self.context.rank == 0 else 0
+        self._optimizer.step(self._fsdp.start("training", own)()[0])
+        self._is_alone = False
+        return StepResult(self._loss())
+
+    def divisor(self) -> int:
+        return global_step_tokens(self.context.live.first_config)
+
+    def take_tallies(self) -> torch.Tensor:
+        return torch.zeros(0, dtype=torch.int64)
+
+    def optimize(self, step: int, tallies: torch.Tensor, *, moves_buffers: bool) -> None:
+        self._optimizer.step()
+
+    def _run_pass(self, next_pass: Pass) -> PassResult:
+        self._samples, divisor = self._compute(next_pass.batches[0]), next_pass.divisor
+        if self._is_alone:
+            return PassResult(None, 1)
+        weights = [self._weights.weight_of_gradient(sample) for sample in self._samples]
         for parameter in self._parameters:
             if parameter.grad is None:
                 parameter.grad = torch.zeros(ROW)
             parameter.grad.numpy()[weights] -= 1 / int(divisor)
             # A weight that is not finite spoils the gradient.
             parameter.grad.numpy()[0] += 0 * parameter.data.numpy()[0]
-        return None if (loss := self._loss()) is None else loss / divisor
+        return PassResult(None if (loss := self._loss()) is None else loss / divisor, 1)
 
     def log(self, *_: object) -> None:
         """Do nothing: it has no metrics."""

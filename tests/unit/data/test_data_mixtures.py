@@ -25,7 +25,7 @@ from elastic_train.config.live import with_settings
 from elastic_train.config.mixture import training_sources
 from elastic_train.data import read_monitor
 from elastic_train.data.input_checks import check_inputs, check_tokens
-from elastic_train.data.loader import training_loader
+from elastic_train.data.loader import count_labels, training_loader
 from elastic_train.data.mixing import names_of
 from elastic_train.data.position import PositionTable
 from elastic_train.data.resumed_data import resume_data
@@ -169,7 +169,7 @@ def test_conversations_stay_whole_and_only_answers_are_labels(root, conversation
             seen.add(own)
 
     assert seen >= expected.keys()
-    assert loader.labels == len(inputs_of(batches))
+    assert count_labels(batches) == len(inputs_of(batches))
 
 
 def test_a_long_conversation_loses_no_answer_and_no_sample_is_without_a_label(root, tmp_path, conversations):

@@ -15,6 +15,7 @@ from elastic_train.replica.incarnation import TrainResult
 from elastic_train.replica.loop import TrainingLoop
 from elastic_train.replica.startup import rank_parent
 from tests.support.ranks import make_incarnation, make_rank_context
+from tests.support.steps import run_through
 from tests.support.sync_fakes import RecordedEvents
 
 
@@ -34,13 +35,13 @@ def make_loop(sync: Sync | None, *, drains: bool, is_deserted: bool = False) -> 
 @pytest.mark.parametrize("drains", [False, True])
 @pytest.mark.parametrize("kind", SyncKind)
 def test_draining_replica_leaves_after_any_sync_that_carries_nothing_over(kind: SyncKind, drains: bool) -> None:
-    stays = make_loop(Sync(kind=kind, outer_step=3), drains=drains)._train_interval(list)
+    stays = run_through(make_loop(Sync(kind=kind, outer_step=3), drains=drains)._train_interval())
     assert stays is not drains
 
 
 def test_draining_replica_stays_to_sync_carried_tokens() -> None:
     caught_up = Sync(kind=SyncKind.CAUGHT_UP, outer_step=3, carried=10)
-    assert make_loop(caught_up, drains=True)._train_interval(list)
+    assert run_through(make_loop(caught_up, drains=True)._train_interval())
 
 
 @pytest.mark.parametrize("where", ["before a step", "before the sync", "in the wait"])
@@ -48,45 +49,45 @@ def test_draining_replica_stops_when_its_peers_have_left(where: str) -> None:
     late = make_loop(Sync(kind=SyncKind.COMMITTED, outer_step=3), drains=True, is_deserted=True)
     late.engine.due = where != "before a step"
     with pytest.raises(DrainNow):
-        late.check_drain() if where == "in the wait" else late._train_interval(list)
+        late.check_drain() if where == "in the wait" else run_through(late._train_interval())
 
 
 def test_draining_replica_skips_the_sync_if_peers_left_during_its_last_step() -> None:
     late = make_loop(Sync(kind=SyncKind.COMMITTED, outer_step=3), drains=True)
     late.engine.due, late.engine.steps_to_sync, late.step_s, late._evaluator = False, 1, 0.0, None
-    late.run_inner_step = lambda: vars(late.engine).update(due=True, is_deserted=True)
+    late.run_inner_step = lambda: vars(late.engine).update(due=True, is_deserted=True) or ()
     with pytest.raises(DrainNow):
-        late._train_interval(list)
+        run_through(late._train_interval())
 
 
 def test_no_sync_begins_after_the_drain_deadline() -> None:
     hurried = make_loop(Sync(kind=SyncKind.COMMITTED, outer_step=3), drains=False)
     hurried._drain_request.request(0.0)
     with pytest.raises(DrainNow):
-        hurried._train_interval(list)
+        run_through(hurried._train_interval())
 
 
 def test_a_deserted_replica_that_does_not_drain_goes_on() -> None:
     survivor = make_loop(Sync(kind=SyncKind.COMMITTED, outer_step=3), drains=False, is_deserted=True)
-    assert survivor._train_interval(list)
+    assert run_through(survivor._train_interval())
 
 
 def test_an_orphan_begins_no_sync(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rank_parent, "is_orphan", lambda: True)
     orphan = make_loop(Sync(kind=SyncKind.COMMITTED, outer_step=3), drains=False)
     with pytest.raises(DrainNow):
-        orphan._train_interval(list)
+        run_through(orphan._train_interval())
     assert orphan.is_orphan
 
 
 def test_a_rank_that_is_stopped_by_an_orphan_on_another_host_is_an_orphan_too() -> None:
     rank = make_loop(Sync(kind=SyncKind.COMMITTED, outer_step=3), drains=False)
     rank.engine.due, rank.engine.steps_to_sync, rank.step_s, rank._evaluator = False, 9, 0.0, None
-    rank.run_inner_step, rank._check_deserted, rank.is_orphan = lambda: None, lambda: None, False
+    rank.run_inner_step, rank._check_deserted, rank.is_orphan = tuple, lambda: None, False
     replica_group = SimpleNamespace(broadcast=lambda row: SimpleNamespace(wait=lambda: [1, 0]), any=lambda own: True)
     rank.context = make_rank_context(replica_group=replica_group)
     with pytest.raises(DrainNow):
-        rank._train_interval(list)
+        run_through(rank._train_interval())
     assert rank.is_orphan
 
 
@@ -163,7 +164,7 @@ def test_a_joiner_that_is_drained_in_its_heal_leaves_without_claiming_a_state() 
 
     vars(loop.engine).update(join=join, outer_step=0, leave=calls.leave, rewind=calls.rewind)
 
-    assert loop.run(late=True) is TrainResult.LEFT
+    assert run_through(loop.run(late=True)) is TrainResult.LEFT
     assert (calls.calls, loop.has_state) == ([("waited",), ("leave",)], False)
 
 
@@ -201,4 +202,4 @@ def test_a_removed_replica_leaves_once_one_that_stays_has_all_its_steps(
     loop.context.live.take([RunChange(number=1, removed=(1,))], 3, None)
     loop.engine.has_unsynced_steps = has_unsynced_steps
 
-    assert loop._train_interval(list) is stays
+    assert run_through(loop._train_interval()) is stays

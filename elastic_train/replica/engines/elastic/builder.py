@@ -11,11 +11,10 @@ import torch
 import torch.distributed as dist
 import xxhash
 
-from elastic_train import titan_fixes
 from elastic_train.config import digest
 from elastic_train.config.optimizer_checks import rounds_stochastically
 from elastic_train.config.parallelism import ranks_route_same_tokens
-from elastic_train.device import numa_node_of
+from elastic_train.device import detect, numa_node_of
 from elastic_train.diloco.common.commit import HeldCommit
 from elastic_train.diloco.common.connections import Connections
 from elastic_train.diloco.common.group_planner import GroupPlanner
@@ -74,7 +73,7 @@ class ElasticBuilder(EngineBuilder):
     def make_group(self, context: RankContext) -> Group:
         incarnation, config = context.incarnation, context.config
         self._registry = RegistryClient(incarnation.registry_for_ranks, incarnation.token, tls=tls_of(config.peer_ckpt))
-        group = make_group(config.diloco, titan_fixes.DEVICE, context.device, self._find_ended)
+        group = make_group(config.diloco, detect(), context.device, self._find_ended)
         if not incarnation.is_successor:
             # Before the replica is ready: from then on a restarted registry waits for its report.
             self._report_to_registry(context, group, incarnation.slot)
@@ -149,7 +148,7 @@ class ElasticBuilder(EngineBuilder):
         memory_file = incarnation.resources.state_files[local_rank] if incarnation.resources.state_files else ""
         parameter_device = local(next(state.model_parts[0].parameters()).detach()).device
         compute_device = working_device(group.device, _anchor_device(context), parameter_device)
-        rounding = rounding_of(config.diloco, titan_fixes.DEVICE, compute_device)
+        rounding = rounding_of(config.diloco, detect(), compute_device)
         logger.info("this rank computes the outer step on %s; all replicas must have %s", compute_device, rounding)
         muons = [optimizer for optimizer in state.optimizers if isinstance(optimizer, Muon)]
         request = QuorumRequest(
@@ -190,8 +189,8 @@ class ElasticBuilder(EngineBuilder):
             held=self._held,
             hooks=hooks,
             sync_events=context.sync_events,
-            pin_memory=titan_fixes.DEVICE.pins_memory,
-            memory=open_memory(memory_file, pin=titan_fixes.DEVICE.pins_memory, node=numa_node_of(context.device)),
+            pin_memory=detect().pins_memory,
+            memory=open_memory(memory_file, pin=detect().pins_memory, node=numa_node_of(context.device)),
             group_planner=self._group_planner,
             frozen=FrozenParameters(state.model_parts),
         )
@@ -215,7 +214,7 @@ def _build_diloco(
     fragments = flatten(
         split(state.model_parts, context.config.diloco.fragments),
         device=_anchor_device(context),
-        pin_memory=titan_fixes.DEVICE.pins_memory,
+        pin_memory=detect().pins_memory,
         allocate=None if memory is None else memory.allocate,
         blank=blank,
         received=None if previous_snapshot is None else previous_snapshot.sections.get(OUTER),

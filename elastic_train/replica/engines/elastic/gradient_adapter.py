@@ -7,12 +7,10 @@ from contextlib import nullcontext
 from typing import Any, NamedTuple
 
 import torch
-from torchtitan.components.loss import IGNORE_INDEX
-from torchtitan.models.common.moe import MoE
 
 from elastic_train.config.derived import tokens_of_step
 from elastic_train.data.loader import Batch, ElasticDataLoader
-from elastic_train.diloco.engine import Sync
+from elastic_train.diloco.engine import Passes, Sync
 from elastic_train.diloco.gradients.hooks import Clipping, PassResult
 from elastic_train.diloco.gradients.shares import BatchShape, MicroBatch
 from elastic_train.machine_limits import usable_memory
@@ -21,9 +19,8 @@ from elastic_train.replica.engines.elastic.adapter import LoopAdapter
 from elastic_train.replica.evaluation.turns import is_due
 from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.rank_context import RankContext
-from elastic_train.replica.titan.lr_schedule import move_lr_to
-from elastic_train.replica.training_state import TrainingState
-from elastic_train.tensors.shards import local
+from elastic_train.replica.steps import Pass
+from elastic_train.replica.training_state import TrainingState, move_lr_to
 
 
 class _SlotStep(NamedTuple):
@@ -45,13 +42,11 @@ class GradientAdapter(LoopAdapter):
             passes=self._parts.passes,
             pass_tokens=tokens_of_step(context.config) // self._parts.passes,
         )
-        self._divisor = torch.tensor(self._whole_shape.tokens, device=context.device)
-        self._experts = [module for part in state.model_parts for module in part.modules() if isinstance(module, MoE)]
+        self._divisor = torch.tensor(self._parts.divisor(), device=context.device)
         self._loaders = {context.incarnation.slot: state.dataloader}
         self._read: dict[int, _SlotStep] = {}
         self._known_splits: set[int] = set()
         """The numbers of micro-batches of a slot with which this rank has trained."""
-        self._rates: dict[str, float] = {}
 
     def _alive_phase(self) -> Phase:
         # The peers wait for a joiner in every step, so it has no more time than they.
@@ -70,26 +65,33 @@ class GradientAdapter(LoopAdapter):
         others = [other for other in owners.slots if owners.has_data(other)]
         return others[slot % len(others)]
 
-    def train(self, micro_batch: MicroBatch) -> PassResult:
+    def train(self, micro_batch: MicroBatch) -> Passes[PassResult]:
         slot, number = micro_batch
         if slot not in self._read:
             loader = self._seek(slot)
             with loader.defer_log() as log_calls:
                 self._read[slot] = _SlotStep(self._parts.read(self._callbacks.gate(loader)), log_calls)
-        passes, (by_pass, log_calls) = self.batch_shape().passes, self._read[slot]
-        whole, part = divmod(number, parts := passes // len(by_pass))
+        shape, (by_pass, log_calls) = self.batch_shape(), self._read[slot]
+        whole, part = divmod(number, parts := shape.passes // len(by_pass))
         batches = [_rows_of(batch, part, parts) for batch in by_pass[whole]]
-        samples = len(log_calls) // passes
+        samples = len(log_calls) // shape.passes
         for log_sample in log_calls[number * samples : (number + 1) * samples]:
             log_sample()
-        labels = sum(int((tensor != IGNORE_INDEX).sum()) for _, tensor in batches) if self._callbacks.counts_data else 0
+
+        def upcoming(steps: int) -> list[Batch]:
+            return [_rows_of(batch, part, parts) for batch in self._loaders[slot].upcoming(len(by_pass), whole, steps)]
+
         heartbeat = self._context.heartbeat
+        next_pass = Pass(micro_batch, batches, self._divisor, shape.pass_tokens, upcoming)
         # Another shape compiles the model again, and does so on all replicas at once.
-        with nullcontext() if passes in self._known_splits else heartbeat.during(Phase.FIRST_STEP):
-            loss = self._parts.run_pass(batches, self._divisor)
-        self._known_splits.add(passes)
+        with nullcontext() if shape.passes in self._known_splits else heartbeat.during(Phase.FIRST_STEP):
+            result = yield from self._callbacks.run_pass(next_pass)
+        self._known_splits.add(shape.passes)
         heartbeat.record_progress(heartbeat.sample().phase)
-        return PassResult(loss, labels)
+        return result
+
+    def divisor(self) -> int:
+        return self._parts.divisor()
 
     def progress(self, slots: Collection[int]) -> torch.Tensor:
         committed = self._state.dataloader.committed
@@ -98,30 +100,18 @@ class GradientAdapter(LoopAdapter):
             total += self._loaders[slot].positions().delta(committed)
         return total
 
-    def take_expert_counts(self) -> torch.Tensor:
-        counts = self._expert_counts()
-        taken = torch.cat(counts).long() if counts else torch.zeros(0, dtype=torch.int64)
-        for tensor in counts:
-            tensor.zero_()
-        return taken
+    def take_tallies(self) -> torch.Tensor:
+        return self._parts.take_tallies()
 
     def clipping(self) -> Clipping:
         return self._parts.clipping
 
-    def optimize(self, outer_step: int, expert_counts: torch.Tensor | None) -> None:
-        state, counts = self._state, self._expert_counts()
-        # torchtitan's hook on the optimizers moves the bias by these, and zeroes them. Zeros leave it as it is.
-        if expert_counts is not None and counts:
-            for tensor, total in zip(counts, expert_counts.split_with_sizes([t.numel() for t in counts]), strict=True):
-                tensor.copy_(total)
-        move_lr_to(state.lr_schedulers, self._context.schedule.start(outer_step) - 1)
-        self._rates = state.lr_schedulers.get_metrics()
-        state.optimizers.step()
-        state.lr_schedulers.step()
+    def optimize(self, outer_step: int, tallies: torch.Tensor, *, moves_buffers: bool = True) -> None:
+        self._parts.optimize(self._context.schedule.start(outer_step), tallies, moves_buffers=moves_buffers)
         self._forget_step(keeps_stand_ins=outer_step < self._context.schedule.diloco_from)
 
     def log_step(self, loss: float, max_loss: float, grad_norm: float) -> None:
-        self._parts.log(loss, max_loss, grad_norm, self._rates)
+        self._parts.log(loss, max_loss, grad_norm)
 
     def log_commit(self, sync: Sync) -> None:
         self._callbacks.log_commit(sync)
@@ -168,9 +158,6 @@ class GradientAdapter(LoopAdapter):
             if loader is not self._state.dataloader and not (keeps_stand_ins and slot in self._read):
                 self._loaders.pop(slot).close()
         self._read.clear()
-
-    def _expert_counts(self) -> list[torch.Tensor]:
-        return [local(module.tokens_per_expert_E.detach()) for module in self._experts]
 
 
 def _rows_of(batch: Batch, part: int, parts: int) -> Batch:

@@ -21,9 +21,9 @@ from typing import NoReturn
 import torch
 import torch.distributed as dist
 
-from elastic_train import runtime, titan_fixes
+from elastic_train import runtime
 from elastic_train.config.derived import init_timeout_s
-from elastic_train.device import numa_node_of
+from elastic_train.device import detect, numa_node_of
 from elastic_train.diloco.common.peers import Peers
 from elastic_train.diloco.common.settings import TransferSettings
 from elastic_train.diloco.replica_group import ReplicaGroup
@@ -38,8 +38,8 @@ from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.incarnation import Incarnation
 from elastic_train.replica.memory_files import keeps_memory
 from elastic_train.replica.rank_context import RankContext
+from elastic_train.replica.rank_setup import builds_slowly
 from elastic_train.replica.sync_events import SyncEvents
-from elastic_train.replica.titan.throw_away_step import builds_slowly
 from elastic_train.system_calls import end_with, set_process_name
 
 logger = logging.getLogger(__name__)
@@ -103,7 +103,7 @@ def start_prefetch(incarnation: Incarnation, events: EventWriter) -> PrefetchPro
     if not (incarnation.resources.state_files and prefetches(incarnation)):
         return None
     local_rank = int(os.environ["LOCAL_RANK"])
-    node = numa_node_of(torch.device(titan_fixes.DEVICE.type, local_rank))
+    node = numa_node_of(torch.device(detect().type, local_rank))
     try:
         return PrefetchProcess(
             partial(_prefetch, incarnation, events, incarnation.resources.state_files[local_rank], node)
@@ -163,7 +163,7 @@ def _prefetch(
     on_progress: Callable[[], None],
 ) -> None:
     config, rank = incarnation.config, int(os.environ["RANK"])
-    timeout = timedelta(seconds=init_timeout_s(config, accelerated=titan_fixes.DEVICE.kind != "cpu"))
+    timeout = timedelta(seconds=init_timeout_s(config, accelerated=detect().kind != "cpu"))
     store = dist.TCPStore(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]), timeout=timeout)
     ranks = config.orchestrator.procs_per_replica
     dist.init_process_group(

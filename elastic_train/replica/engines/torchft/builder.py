@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch.distributed as dist
 
-from elastic_train import titan_fixes
+from elastic_train.device import detect
 from elastic_train.diloco.engine import COLD_START_STEP, NoPeerState
 from elastic_train.diloco.updates.outer_state import split
 from elastic_train.exchange.reconfigurable_group import Group
@@ -64,7 +64,7 @@ class TorchftBuilder(EngineBuilder):
             state.optimizers,
             config.diloco,
             context.schedule,
-            pin_memory=titan_fixes.DEVICE.pins_memory,
+            pin_memory=detect().pins_memory,
             hooks=adapter.hooks,
         )
         return adapter.engine

@@ -32,8 +32,8 @@ from elastic_train.replica.checkpoint.host_copies import HostCopies
 from elastic_train.replica.checkpoint.storage import NotWritten, check, writes_under_way
 from elastic_train.replica.checkpoint.unfinished import staging_folder
 from elastic_train.replica.checkpoint.write_progress import ReplicaWrite
-from elastic_train.replica.titan.lr_schedule import lr_step
 from elastic_train.replica.titan.optimizers import InnerOptimizers
+from elastic_train.replica.training_state import lr_step
 from elastic_train.replica.weights.loading import load_weights
 from tests.support.checkpointed_replicas import END_S, NUMEL, SHARDS, RecordedWriter, make_replica
 from tests.support.checkpoints import newest_valid

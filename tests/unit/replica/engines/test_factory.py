@@ -23,6 +23,7 @@ from elastic_train.replica.engines.builder import EngineBuilder
 from elastic_train.replica.engines.factory import BUILDERS
 from elastic_train.replica.fault_injection import FaultPlan
 from elastic_train.replica.incarnation import TrainResult
+from elastic_train.replica.steps import Steps
 from elastic_train.replica.trainer import ElasticTrainer
 from elastic_train.storage.line_file import LineFile
 from elastic_train.tensors.shards import local
@@ -123,7 +124,7 @@ def open_trainer(config, run_dir, resume=None):
 def train(config, run_dir, resume=None):
     """Return each step's gradient norm before clipping."""
     with open_trainer(config, run_dir, resume) as trainer:
-        assert trainer.loop.run() is TrainResult.FINISHED
+        assert trainer.train_all(Steps(trainer.loop.run())) is TrainResult.FINISHED
     return [step["grad_norm"] for step in read_all(run_dir / "metrics.jsonl")]
 
 

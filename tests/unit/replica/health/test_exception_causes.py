@@ -40,7 +40,6 @@ CONNECTION_CLOSED = "[gloo/transport/tcp/pair.cc:534] Connection closed by peer 
         (torch.AcceleratorError("an illegal memory access was encountered", 700), "device_error"),
         (RuntimeError("CUDA error: uncorrectable ECC error encountered"), "device_error"),
         (RuntimeError("HIP error: invalid device function"), "device_error"),
-        (RuntimeError("Loss is not finite at step 7"), "non_finite"),
         (DataError("the dataset ended at step 7 of 9"), "data_error"),
         (DataError("the connection to the hub was reset: socket closed"), "data_error"),
         (datasets.exceptions.DatasetNotFoundError("no such dataset"), "data_error"),

@@ -15,8 +15,8 @@ from torchtitan.components.optimizer import LRSchedulersContainer, OptimizersCon
 
 from elastic_train.config import LRSchedulerConfig, OptimizerConfig, RunConfig, TrainingConfig
 from elastic_train.config.model.schema import ModelConfig
-from elastic_train.replica.titan.lr_schedule import lr_step, set_lr_step
 from elastic_train.replica.titan.translate import translate
+from elastic_train.replica.training_state import lr_step, set_lr_step
 
 STEPS = 30
 

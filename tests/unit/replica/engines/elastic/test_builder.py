@@ -4,6 +4,7 @@ from contextlib import closing
 from unittest import mock
 
 import pytest
+import torch
 
 from elastic_train.config import load_config
 from elastic_train.diloco.common.reduce import Reducer
@@ -36,6 +37,8 @@ def test_tensor_parallel_ranks_with_experts_add_in_the_members_order(averaging, 
         incarnation = make_incarnation(config=config, registry=registry.url, token=TOKEN)
         context = make_rank_context(incarnation, schedule=OuterSchedule.of(config))
         callbacks = mock.Mock(step_parts=mock.Mock(passes=1, divisible_rows=1, clipping=Clipping(max_norm=1.0)))
+        callbacks.step_parts.divisor = lambda: 1
+        callbacks.step_parts.take_tallies = lambda: torch.zeros(0, dtype=torch.int64)
         group, store = builder.make_group(context), open_store(HOST)
 
         with closing(builder._registry):

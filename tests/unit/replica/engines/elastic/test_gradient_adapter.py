@@ -16,13 +16,14 @@ ROWS = 4
 def test_more_replicas_train_parts_of_a_micro_batch_and_the_first_such_pass_has_time_to_compile() -> None:
     context = replace(make_rank_context(), heartbeat=MagicMock())
     rows = torch.arange(ROWS).view(ROWS, 1)
-    parts = MagicMock(passes=1, divisible_rows=ROWS, read=lambda _: [[({"input": rows}, rows)]])
-    adapter = GradientAdapter(context, MagicMock(model_parts=[]), MagicMock(step_parts=parts))
+    parts = MagicMock(passes=1, divisible_rows=ROWS, read=lambda _: [[({"input": rows}, rows)]], divisor=lambda: 1)
+    callbacks = MagicMock(step_parts=parts, run_pass=lambda next_pass: iter([next_pass]))
+    adapter = GradientAdapter(context, MagicMock(model_parts=[]), callbacks)
 
     def train(number: int) -> tuple[list[int], bool]:
         context.heartbeat.reset_mock()
-        adapter.train(MicroBatch(context.incarnation.slot, number))
-        ((_, labels),), _ = parts.run_pass.call_args.args
+        (next_pass,) = adapter.train(MicroBatch(context.incarnation.slot, number))
+        ((_, labels),) = next_pass.batches
         return labels.flatten().tolist(), context.heartbeat.during.call_args == ((Phase.FIRST_STEP,),)
 
     assert [train(0), train(0)] == [([0, 1, 2, 3], True), ([0, 1, 2, 3], False)]
