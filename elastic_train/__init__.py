@@ -1,9 +1,10 @@
 """Trains one LLM on many machines and does not stop when some of them die.
 
-``run`` and ``start`` train from Python; see docs/python.md.
+``run`` and ``start`` train from Python; see docs/python.md. ``join`` makes a training loop of your own part of a run;
+see docs/own-loop.md.
 
 - ``__main__``: ``python -m elastic_train``
-- ``api``: ``run`` and ``start``, which call the command line from Python
+- ``api``: ``run`` and ``start``, which call the command line from Python; ``join``
 - ``cli``: the commands of ``elastic-train``
 - ``config``: the schema of a run's config; loading and checking it
 - ``orchestrator``: the controller, which gets hosts and starts and restarts replicas
@@ -44,12 +45,16 @@ _MODULES = {
     "ConfigError": "config",
     "EnvironmentProblem": "config",
     "Result": "api.result",
+    "Run": "api.script",
     "RunFailed": "api.result",
     "RunHandle": "api.handle",
+    "Trainer": "api.trainer",
+    "join": "api.script",
     "run": "api.handle",
     "start": "api.handle",
 }
-__all__ = list(_MODULES)
+# ``Trainer`` imports transformers, which takes seconds.
+__all__ = [name for name in _MODULES if name != "Trainer"]
 
 
 def __getattr__(name: str) -> object:
@@ -65,4 +70,4 @@ def __getattr__(name: str) -> object:
 
 
 def __dir__() -> list[str]:
-    return [*globals(), *_MODULES, "__version__"]
+    return [*globals(), *__all__, "__version__"]

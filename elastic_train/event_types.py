@@ -66,6 +66,8 @@ _RUN = {
             "tokens": "that all replicas train in these steps if none fails, from step 0 on also with `--resume`",
             "tokens_before": "with `--resume`: that the checkpoint's model was trained on",
             "step_tokens": "that all replicas train in one inner step",
+            "script": "the path of the script that trains (`launch`)",
+            "unit": "`samples` if a script has its own dataset; each of them then counts as one token",
             "config_digest": "",
             "version": "of elastic_train, with its commit",
             "name": "",
@@ -477,6 +479,24 @@ _SYNC = {
         "the run ends, and its newest checkpoint is not that of the last `checkpoint_saved`, as when its writer died",
         {"outer_step": "", "inner_step": "", "path": "", "resumable": "false if it holds only the weights"},
         console=("found in",),
+    ),
+    "script_joined": EventType(
+        "its script (`launch`) has asked for the first batch; with a script, only this event has the run's plan",
+        {
+            "parameters": "",
+            "trained_parameters": "those that are not frozen",
+            "samples": "of the script's own dataset",
+            "batch_size": "of one rank",
+            "accumulate": "batches of one rank in a step",
+            "step_tokens": "as in `run_started`",
+            "tokens": "as in `run_started`; of a restarted replica, it is not read",
+        },
+        console=("the script trains", "has built another model or batch"),
+        remedy="If replicas differ, give all hosts the same files, and let nothing in the script depend on its host.",
+    ),
+    "script_printed": EventType(
+        "the script has printed a line, on the process that has `run.is_first`",
+        {"text": ""},
     ),
     "data_read": EventType(
         "the run starts, or an outer step was committed; logged once for all replicas",

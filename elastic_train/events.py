@@ -356,15 +356,16 @@ _NAMES_BY_CHECK: Mapping[Check, str] = {
     # A finite update may have a norm beyond the range of float32.
     _number(0, math.inf): "norm usual_norm",
     _is_count: "seq slowest_rank first_rank pid restarts live steps tokens tokens_before all_tokens bytes step_tokens "
-    "held_out_tokens parameters failures drains fences spikes splits serial revision number tokens_to_come",
+    "held_out_tokens parameters failures drains fences spikes splits serial revision number tokens_to_come "
+    "trained_parameters samples",
     _number(0, 1e30): "accelerator_memory_used_bytes accelerator_memory_limit_bytes host_memory_used_bytes "
     "host_memory_limit_bytes host_load_ratio disk_free_bytes disk_size_bytes",
     # -1: there is none yet. A replica that never got hosts fails as incarnation -1.
     _integer(-1, 2**63 - 1): "incarnation rank donor quorum_id attempt step inner_step outer_step",
-    _integer(1, 2**63 - 1): "total_bytes procs_per_replica commits",
+    _integer(1, 2**63 - 1): "total_bytes procs_per_replica commits batch_size accumulate",
     _list_of(_is_count): "pids writer",
     _list_of(_list_of(_is_count)): "sync_every_by_step",
-    lambda value: isinstance(value, dict): "settings",
+    lambda value: isinstance(value, dict): "settings figures",
     _is_bytes_by_slot: "donor_bytes",
     _is_slot: "replica lost_with",
     _list_of(_is_slot): "participants donors rank_donors peers late leaving",
@@ -372,7 +373,7 @@ _NAMES_BY_CHECK: Mapping[Check, str] = {
     lambda value: isinstance(value, bool): "standby out_of_memory resumable cached ok goes_back",
     _is_text: "event name run_dir text address cause signal error path request kind status from to traceback stacks "
     "host record what reason level outcome source point spec config_digest anchor_hash state_hash checkpoint "
-    "model data weights held_out_data held_out_key mixture archive device version hardware than",
+    "model data weights held_out_data held_out_key mixture archive device version hardware than unit script",
     _list_of(_is_troubled_host): "troubled_hosts",
     _list_of(_is_loss_point): "evaluations intervals",
     _list_of(_is_source): "sources",

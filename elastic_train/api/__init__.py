@@ -1,8 +1,10 @@
 """Training from Python and notebooks. It is experimental. Users take its names from ``elastic_train`` itself.
 
-Monarch's client cannot start twice in a process, and the controller takes over signals and stderr. So each call runs
-the command line in a child process, and reads the run's folder.
+Monarch's client cannot start twice in a process, and the controller takes over signals and stderr. So ``run`` and
+``start`` run the command line in a child process, and read the run's folder.
 
+- ``script``: ``join``, for a training loop of the user's own
+- ``trainer``: transformers' ``Trainer`` on that
 - ``handle``: ``run``, ``start`` and the handle of a live run
 - ``result``: what a run has reached, and the error of a failed one
 - ``arguments``: Python's values as a config file and flags

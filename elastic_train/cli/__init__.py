@@ -9,7 +9,7 @@ help and errors appear at once.
 - ``first_data``: the datasets of that config
 - ``first_weights``: its published model
 - ``first_machines``: its nodes, GPUs and jobs
-- ``train_commands``: run, submit
+- ``train_commands``: run, launch, submit
 - ``job_work``: what they do for a job besides training
 - ``run_commands``: list, status, watch, dashboard, report, stop, inject, drain, hosts
 - ``change_commands``: scale, set, checkpoint
@@ -57,7 +57,7 @@ _CONTEXT: dict[str, Any] = {
     "max_content_width": 110,
 }
 SECTIONS = {
-    "Train": ("init", "run", "submit", "sweep"),
+    "Train": ("init", "run", "launch", "submit", "sweep"),
     "Look at runs": ("list", "status", "watch", "dashboard", "report"),
     "Act on a live run": ("scale", "set", "checkpoint", "stop", "drain", "hosts", "inject"),
     "Plan": ("doctor", "check-device", "simulate", "manifests"),
@@ -76,7 +76,7 @@ class _GroupedCommands(click.Group):
             words = list(with_boolean_values(rest)) if isinstance(command, KeyCommand) else rest
             ctx.meta[FLAG_VALUES] = flag_values(click.Context(command, parent=ctx, info_name=name), words)
             # A run prints its notes itself, and keeps them in its log.
-            if command.name != "run":
+            if command.name not in ("run", "launch"):
                 for note in override_notes(ctx):
                     click.echo(f"note: {note}", err=True)
         return name, command, rest

@@ -22,6 +22,7 @@ from elastic_train.cli.repeated_flags import override_notes
 from elastic_train.cli.suggestions import PROGRAM, command_line
 from elastic_train.config import EnvironmentProblem, Loaded, RunConfig, load_config
 from elastic_train.config.errors import note_lines
+from elastic_train.config.keys import value_text
 from elastic_train.config.length import FindLength
 from elastic_train.config.live import CHANGING_KEYS, ConfigHistory
 from elastic_train.config.outer_settings import MERGE_ALPHA, OPEN_KEYS
@@ -35,6 +36,8 @@ if TYPE_CHECKING:
 
 INTERRUPTED = 130
 _EXAMPLE = "llama3_tiny"
+_SCRIPT = "job__script"
+_NO_KEYS = Path(os.devnull)
 
 _RUN_DIR = click.option("--run_dir", type=FOLDER, help="Folder of the run. [default: a new one under job.dump_folder]")
 _RESUME = click.option(
@@ -45,23 +48,25 @@ _RESUME = click.option(
     "outputs/latest/checkpoint/step-500. It may be an s3:// or gs:// URL. --checkpoint.load_step chooses one of a "
     "run by its step.",
 )
+_AUTO_RESUME = click.option(
+    "--auto_resume",
+    is_flag=True,
+    help="Make the command repeatable: start the run in --run_dir, or go on from its newest state, or exit with 0 if "
+    "it is finished. Exit code 2 if it is being trained already. --resume then only says what it begins from.",
+)
+_DRY_RUN = click.option(
+    "--dry_run",
+    is_flag=True,
+    help="Start nothing: show hosts, ranks, memory and traffic, and the requests to the scheduler.",
+)
 
 
 @click.command("run", cls=ConfigCommand, short_help="Train a model from a TOML config.")
 @click.argument("config", type=CONFIG, required=False)
 @_RUN_DIR
 @_RESUME
-@click.option(
-    "--auto_resume",
-    is_flag=True,
-    help="Make the command repeatable: start the run in --run_dir, or go on from its newest state, or exit with 0 if "
-    "it is finished. Exit code 2 if it is being trained already. --resume then only says what it begins from.",
-)
-@click.option(
-    "--dry_run",
-    is_flag=True,
-    help="Start nothing: show hosts, ranks, memory and traffic, and the requests to the scheduler.",
-)
+@_AUTO_RESUME
+@_DRY_RUN
 @click.option(
     "--show_samples",
     type=click.IntRange(min=1),
@@ -91,6 +96,54 @@ def _run(
 
     OMP_NUM_THREADS holds for each rank. Without it, the ranks of a host share its cores.
     """
+    return _run_config(config, run_dir, resume, auto_resume, dry_run, show_samples, verbose, flags)
+
+
+@click.command(
+    "launch",
+    cls=ConfigCommand,
+    short_help="Train with a script of your own, in place of torchrun.",
+    context_settings={"allow_interspersed_args": False},
+)
+@click.argument("script", nargs=-1, required=True, type=click.UNPROCESSED, metavar="SCRIPT [ARGUMENTS]...")
+@click.option("--config", type=CONFIG, help="A TOML file with the run's keys.")
+@_RUN_DIR
+@_RESUME
+@_AUTO_RESUME
+@_DRY_RUN
+@click.option("--verbose", is_flag=True, help=VERBOSE_HELP)
+def _launch(
+    script: tuple[str, ...],
+    config: Path | None,
+    run_dir: Path | None,
+    resume: Location | None,
+    auto_resume: bool,
+    dry_run: bool,
+    verbose: bool,
+    **flags: str | None,
+) -> int:
+    """Run the Python file SCRIPT on every rank, as a replica that may fail. Experimental.
+
+    The script calls elastic_train.join, and takes its batches from run.batches. It gets torchrun's variables for its
+    own replica, and all words after SCRIPT as its arguments. --training.steps is required.
+
+    The replicas average their gradients at every step, unless diloco.averaging is "updates". The script decides model,
+    optimizer and batch, so the keys for those have no effect. All other commands work as for `run`.
+    """
+    flags[_SCRIPT] = value_text(script)
+    return _run_config(config, run_dir, resume, auto_resume, dry_run, None, verbose, flags)
+
+
+def _run_config(
+    config: Path | None,
+    run_dir: Path | None,
+    resume: Location | None,
+    auto_resume: bool,
+    dry_run: bool,
+    show_samples: int | None,
+    verbose: bool,
+    flags: Mapping[str, str | None],
+) -> int:
     if not dry_run:
         if show_samples:
             raise click.UsageError("--show_samples needs --dry_run")
@@ -147,10 +200,14 @@ def _begin(
     find_length = length_finder("plan" if dry_run else "run", resume, overriding)
     if config is not None or resume is not None:
         loaded, name = load_named(config, resume, flags, find_length)
+    elif flags[_SCRIPT]:
+        loaded, name = load(_NO_KEYS, flags, find_length=find_length), ""
     else:
         loaded, name = load(examples()[_EXAMPLE], flags, is_users=False, find_length=find_length), _EXAMPLE
         note = f"no CONFIG was named, so this is the example {_EXAMPLE}; {PROGRAM} init writes a config of your own"
         loaded = replace(loaded, notes=(note, *loaded.notes))
+    if config is None and loaded.config.job.script:
+        name = name or Path(loaded.config.job.script[0]).stem
     loaded = replace(loaded, notes=(*notes, *loaded.notes, *job_notes(loaded.config, job_run)))
     loaded, history = _with_history(loaded, resume, overriding)
     job, lost_run = (None, None) if job_run is None else (job_run.job, job_run.lost)
@@ -171,7 +228,8 @@ def _settings_of_job(
             "branch another --run_dir"
         )
     earlier = _stored_config([run_dir]) or _inherited_from(resume)
-    source = config or (earlier if earlier is not None and earlier.is_file() else examples()[_EXAMPLE])
+    usual = _NO_KEYS if flags[_SCRIPT] else examples()[_EXAMPLE]
+    source = config or (earlier if earlier is not None and earlier.is_file() else usual)
     settings = load_config(source, given_flags(flags), os.environ, is_users=config is not None, resumed=earlier)
     if (first := first_folder_of(run_dir)) is not None:
         raise click.UsageError(
@@ -530,4 +588,4 @@ def _rehearse_start(
     return _Rehearsed(config, data, [*input_notes(config, resumed), *notes, *remarks])
 
 
-COMMANDS = (_run, _submit, run_controller_job)
+COMMANDS = (_run, _launch, _submit, run_controller_job)

@@ -30,6 +30,7 @@ This package does not import torch, so that config errors appear at once.
 - ``quantization``: which converters are in force, which layers they take, and their checks
 - ``optimizer_checks``: checks of [optimizer] and [lr_scheduler]
 - ``validation_checks``: checks of [validation], and which data it evaluates
+- ``script``: the keys and defaults of a run with a user's own loop
 - ``mixture``: the sources of the training data, their names and checks
 - ``webhook``: keeps the URL of ``alerts.webhook`` out of the config
 - ``fault_spec``: parses an injected fault

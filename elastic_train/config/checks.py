@@ -19,7 +19,7 @@ from elastic_train.config.key_conditions import misplaced, unsupported
 from elastic_train.config.keys import Problem, setting_text, value_of, value_text
 from elastic_train.config.mixture import source_problems
 from elastic_train.config.model.checks import size_problems, unbuildable, unsupported_layout
-from elastic_train.config.model.schema import TRANSFORMERS, is_wrapped, shape_of
+from elastic_train.config.model.schema import SCRIPTED, TRANSFORMERS, is_wrapped, shape_of
 from elastic_train.config.parallelism import compiles_model, model_text, parallelism_problems
 from elastic_train.config.quantization import is_emulated, quantization_problems
 from elastic_train.config.scheduler.checks import scheduler_problems
@@ -48,6 +48,7 @@ def check(config: RunConfig) -> list[Problem]:
     return unbuildable(config) or [
         *unsupported(config),
         *misplaced(config),
+        *_script(config),
         *size_problems(config),
         *timeout_problems(config),
         *_outer_sync(config),
@@ -65,6 +66,16 @@ def check(config: RunConfig) -> list[Problem]:
         *webhook_problems(config),
         *_commands(config),
     ]
+
+
+def _script(config: RunConfig) -> Iterator[Problem]:
+    if not config.job.script:
+        if config.model.name == SCRIPTED:
+            yield Problem(("model.name",), f'model.name = "{SCRIPTED}" needs job.script: use `elastic-train launch`')
+    elif not config.diloco.traits.uses_registry:
+        engines = engines_text(lambda traits: traits.uses_registry)
+        text = f"{setting_text(config, 'diloco.engine')} cannot train a script: set it to {engines}"
+        yield Problem(("diloco.engine",), text)
 
 
 def _commands(config: RunConfig) -> Iterator[Problem]:

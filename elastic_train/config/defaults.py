@@ -64,7 +64,7 @@ def _implied(config: RunConfig) -> Iterator[Adapted]:
         yield Adapted("orchestrator.procs_per_replica", ranks, "the degrees of [parallelism] need that many ranks")
     if not config.diloco.outer_momentum:
         yield Adapted("diloco.outer_nesterov", False, "diloco.outer_momentum is 0")
-    if is_wrapped(config.model) and config.activation_checkpoint.mode == "selective":
+    if is_wrapped(config.model) and not config.job.script and config.activation_checkpoint.mode == "selective":
         yield Adapted(
             "activation_checkpoint.mode", "full", "the default fails in a model that changes a result in place"
         )

@@ -36,6 +36,7 @@ from elastic_train.config.path_keys import almost_url_notes, resolve_paths
 from elastic_train.config.scheduler import host_list
 from elastic_train.config.scheduler.slurm_checks import slurm_notes
 from elastic_train.config.schema import RunConfig
+from elastic_train.config.script import for_script
 from elastic_train.config.timeouts import Adapted
 from elastic_train.config.torchtitan_names import (
     ANY,
@@ -146,9 +147,9 @@ def load_config(
             unused = unused_defaults(stored)
             file = replace(file, given={key: setting for key, setting in file.given.items() if key not in unused})
     file = without_stale_alpha(file, flags, is_resumed_config=path == resumed)
-    configured = file.given | flags.given
+    configured, script_notes, script_problems = for_script(file.given | flags.given)
     given = configured | environment.given
-    problems = [*file.problems, *flags.problems, *environment.problems]
+    problems = [*file.problems, *flags.problems, *environment.problems, *script_problems]
     chosen = {key for key in named if is_users or key != "model.flavor" or key in flags.given} - {*implied}
     loaded = _build_checked(given, chosen, stored, problems)
     length = find_length(loaded.config) if find_length else Length()
@@ -166,6 +167,7 @@ def load_config(
         *length.notes,
         *(warmup_notes(config) if names_epochs and has_steps else ()),
         *flag_notes,
+        *script_notes,
         *form_notes,
         *_environment_notes(environment, configured),
         *holdout_notes,

@@ -92,14 +92,16 @@ def outer_settings(
     syncs = _count_syncs(diloco, steps)
     run = f"{replicas} replica{'s' * (replicas > 1)} and {syncs} sync{'s' * (syncs > 1)}"
     if _LR not in chosen and _MOMENTUM not in chosen:
-        is_plain = (is_trained or bool(initial_path(config))) and not _asks_for_momentum(config, chosen)
+        # The momentum was tuned on language models from random weights. A script may train anything.
+        is_untuned = is_trained or bool(initial_path(config) or config.job.script)
+        is_plain = is_untuned and not _asks_for_momentum(config, chosen)
         fitting = _fitting(replicas, syncs) | (_PLAIN_AVERAGING if is_plain else {})
         if not is_plain and replicas > 1 and not is_wrapped(config.model) and not unbuildable(config):
             fitting[_BETA2] = max(fitting[_BETA2], _beta2_for_rare_tokens(config))
             fitting[ISOTROPIC_GAIN] = _ISOTROPIC_GAIN if _suits_isotropy(config, syncs) else 0.0
-        unused = [_BETA2] if is_function(config.optimizer.name) else []
+        unused = [_BETA2] if is_function(config.optimizer.name) or config.job.script else []
         values = {key: value for key, value in fitting.items() if key not in (*chosen, *unused)} | beta2
-        subject = f"continuing a model with {run}" if is_plain else run
+        subject = f"{'a script' if config.job.script else 'continuing a model'} with {run}" if is_plain else run
         note = f"chosen for {subject}, as the config names no outer optimizer: {_text(values)}"
         if values.get(_WARMUP, 0) > syncs:
             note += "; the run is shorter than that warm-up, so its momentum stays lower"

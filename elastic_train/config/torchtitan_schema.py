@@ -50,6 +50,10 @@ class JobConfig:
     custom_config_module: str = ""
     """Python module that extends torchtitan's own config."""
 
+    script: Strings = ()
+    """Experimental: a Python file with a training loop of your own, and its arguments. It takes the place of
+    torchtitan's trainer. `elastic-train launch` sets it."""
+
 
 @section
 class ProfilingConfig:

@@ -23,7 +23,8 @@ def names_held_out_data(config: RunConfig) -> bool:
     """Return whether evaluations read ``validation.dataset``. With ``validation.holdout``, only if it is set."""
     validation = config.validation
     is_named = names_dataset({key: value_of(config, key) for key in _DATA_KEYS})
-    return validation.enable and (not validation.holdout or is_named)
+    # A script evaluates on data of its own.
+    return validation.enable and not config.job.script and (not validation.holdout or is_named)
 
 
 def validation_problems(config: RunConfig) -> Iterator[Problem]:

@@ -18,6 +18,7 @@
 - ``position``: positions in the virtual shards
 - ``skips``: the samples that a run leaves out after it has gone back
 - ``owners``: each shard's reader, and how that changes
+- ``own_dataset``: a script's dataset, in its shuffled order and with workers
 - ``loader``: the data loader of one rank
 - ``mixing``: which source gives a reader's next sample; the epochs of each source
 - ``read_ahead``: the thread that reads ahead of the step

@@ -17,6 +17,7 @@ from elastic_train.config import EnvironmentProblem, RunConfig, ValidationConfig
 from elastic_train.config.mixture import training_sources
 from elastic_train.config.model.flavors import EMBEDDED_VOCABULARY
 from elastic_train.config.model.schema import ModelConfig, shape_of
+from elastic_train.config.script import reads_own_dataset
 from elastic_train.config.source_schema import SourceConfig
 from elastic_train.config.validation_checks import names_held_out_data
 from elastic_train.data.files.folder_listing import size_of_all
@@ -84,6 +85,8 @@ def check_inputs(config: RunConfig, *, resumes: bool = False, previews: bool = T
     Raises:
         EnvironmentProblem: one of them cannot be used.
     """
+    if reads_own_dataset(config):
+        return []
     training, notes = find_training_sources(config, resumes=resumes), list[str]()
     for source in training:
         check_source(source)
@@ -133,7 +136,7 @@ def preview_holdout(config: RunConfig, training: Source) -> Holdout:
 
 def has_nothing_to_evaluate(config: RunConfig, training: Sequence[Source]) -> bool:
     """Return whether evaluations would read what is held out, and ``preview_holdout`` finds that to be nothing."""
-    reads_holdout = config.validation.enable and not names_held_out_data(config)
+    reads_holdout = config.validation.enable and not (config.job.script or names_held_out_data(config))
     return reads_holdout and not any(preview_holdout(config, source).share for source in training)
 
 

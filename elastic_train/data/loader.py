@@ -30,6 +30,7 @@ from elastic_train.config.derived import tokens_of_step
 from elastic_train.data import read_monitor
 from elastic_train.data.holdout import SEQUENCES
 from elastic_train.data.mixing import choose_source, shares_at
+from elastic_train.data.own_dataset import places_of_shard
 from elastic_train.data.owners import ShardOwners
 from elastic_train.data.position import PositionTable, ShardPosition
 from elastic_train.data.read_ahead import ReadAhead
@@ -137,6 +138,9 @@ class ElasticDataLoader:
         replicas: int = 1
         """How many replicas the run begins with."""
 
+        dataset_size: int = 0
+        """The samples of a script's own dataset."""
+
         def build(self, **settings: Any) -> ElasticDataLoader:
             """Open the loader, with the other arguments of its constructor."""
             return ElasticDataLoader(self, **settings)
@@ -169,7 +173,11 @@ class ElasticDataLoader:
                 f"(replicas x data-parallel ranks) need at least one each: set it to {readers} or more"
             )
         self._opened: list[ShardSamples] = [
-            open_source(source, tokenizer, seq_len=seq_len, infinite=config.infinite, held_out=config.held_out)
+            ShardSamples(
+                samples=partial(places_of_shard, source.shards), filled=source.shards, tokens=config.dataset_size
+            )
+            if source.kind == "script"
+            else open_source(source, tokenizer, seq_len=seq_len, infinite=config.infinite, held_out=config.held_out)
             for source in self.sources
         ]
         self._rows = [range(*ends) for ends in pairwise([0, *accumulate(source.shards for source in self.sources)])]
@@ -475,13 +483,17 @@ def _without_skipped(
         yield result[0], replace(result[1], samples=given + 1)
 
 
-def training_loader(config: RunConfig, data: RunData | None, *, slot: int) -> ElasticDataLoader.Config:
+def training_loader(
+    config: RunConfig, data: RunData | None, *, slot: int, dataset_size: int = 0
+) -> ElasticDataLoader.Config:
     """Return the config for the replica in ``slot``. Without ``data`` it is found by its names, and not shuffled."""
     training = config.training
+    step_samples = tokens_of_step(config) // (training.seq_len * config.data_parallel_degree)
     return ElasticDataLoader.Config(
         sources=(data.without_files() if data else find_data(config)).training,
         virtual_shards=training.dataloader.virtual_shards,
-        ahead=_STEPS_AHEAD * tokens_of_step(config) // (training.seq_len * config.data_parallel_degree),
+        ahead=0 if dataset_size else _STEPS_AHEAD * step_samples,
+        dataset_size=dataset_size,
         pin_memory=training.dataloader.pin_memory,
         replica=slot,
         replicas=config.orchestrator.replicas,

@@ -13,6 +13,7 @@ from typing import Any
 import xxhash
 
 from elastic_train.config import DataLoaderConfig, EnvironmentProblem, RunConfig
+from elastic_train.config.script import reads_own_dataset
 from elastic_train.config.validation_checks import names_held_out_data
 from elastic_train.data.files.folder_listing import DataFile, size_of_all, size_text, with_samples
 from elastic_train.data.files.ranges import location_of
@@ -51,7 +52,7 @@ class RunData:
     validation: Source | None = None
     """None: the run evaluates nothing, or what is held out of ``training``."""
     tokenizer: Tokenizer | None = None
-    """None: the one that the config names, unchecked."""
+    """None: the one that the config names, unchecked; or a script's dataset needs none."""
     seq_len: int = 0
     """0: unknown, as in the lists of earlier releases."""
     epochs: float | None = None
@@ -93,9 +94,13 @@ def pin_data(config: RunConfig, *, resumes: bool = False) -> RunData:
     Raises:
         EnvironmentProblem: there is none that can be read.
     """
+    data, training = find_data(config, resumes=resumes), config.training
+    if reads_own_dataset(config):
+        (source,) = data.training
+        source = replace(source, seed=training.shuffle_seed, shards=count_shards(config, source, 1))
+        return replace(data, training=(source,))
     folder = tokenizer_folder(config.model.hf_assets_path)
     tokenizer = Tokenizer.read(config.model.hf_assets_path or folder)
-    data, training = find_data(config, resumes=resumes), config.training
     folds = folds_of(config.model.hf_assets_path) if config.validation.holdout else ()
 
     def pinned(source: Source) -> Source:
@@ -139,7 +144,7 @@ def count_shards(config: RunConfig, source: Source, sources: int) -> int:
 def _shards_to_mix(config: RunConfig, source: Source, sources: int) -> int:
     """Return how many shards keep DiLoCo's replicas from reading only a few documents at a time; 0: any number."""
     training = config.training
-    is_text = not (source.is_streamed or source.is_chat or source.kind == "tokens")
+    is_text = not (source.is_streamed or source.is_chat or source.kind in ("tokens", "script"))
     steps = training.steps - config.diloco.gradient_steps_of(training.steps)
     if not is_text or training.seq_len >= _LONG_SEQUENCE or steps < _LEAST_STEPS_TO_MIX:
         return 0

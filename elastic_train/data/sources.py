@@ -22,6 +22,7 @@ import xxhash
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.mixture import training_sources
 from elastic_train.config.path_keys import parse_data_url
+from elastic_train.config.script import reads_own_dataset
 from elastic_train.config.source_schema import SourceConfig
 from elastic_train.data.files.conversations import CHAT_COLUMN
 from elastic_train.data.files.folder_layout import choose_files, refuse_lone_index, tokens_behind_cache
@@ -47,7 +48,7 @@ from elastic_train.storage.store_path import Location, StorePath, StoreRefused, 
 if TYPE_CHECKING:
     from elastic_train.data.tokenization.renderer import Renderer
 
-Kind = Literal["stdlib", "torchtitan", "hub"] | FileKind
+Kind = Literal["stdlib", "torchtitan", "hub", "script"] | FileKind
 
 STDLIB = "stdlib"
 # torchtitan's registry, repeated because importing it takes seconds: names, and the folders that they need.
@@ -226,6 +227,8 @@ def source_of(config: RunConfig, section: str, *, resumes: bool = False) -> Sour
     """
     settings = config.validation if section == VALIDATION else training_sources(config)[section]
     selection = Selection.of(settings, section)
+    if reads_own_dataset(config):
+        return Source(kind="script", name=settings.dataset, selection=selection)
     try:
         source = find_source(settings.dataset, settings.dataset_path, selection)
     except EnvironmentProblem:

@@ -8,7 +8,8 @@ Frozen parameters never change, so only the other tensors are averaged and have 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from typing import Protocol
 
 import torch
 import xxhash
@@ -19,9 +20,29 @@ from elastic_train.tensors.shards import local
 CARRIED = "carried/"
 """Begins the keys in ``optimizer.state`` of the numbers that a user's optimizer keeps elsewhere during a step."""
 
+MODULE = "module."
+"""Begins the names of the tensors of a model that is not torchtitan's."""
+
 NamedTensors = list[tuple[str, torch.Tensor]]
 TensorLayout = tuple[tuple[str, tuple[int, ...], str], ...]
 """Names, local shapes and types, in order: the same on the same rank of every replica."""
+
+
+class OtherState(Protocol):
+    """What a script keeps beside its model and moments. Replicas may differ in it, and a joiner gets its donor's."""
+
+    def tensors(self) -> dict[str, torch.Tensor]:
+        """Return its live tensors by name. Names and shapes may change with each step."""
+
+    def export(self) -> dict[str, torch.Tensor]:
+        """Return host copies of this rank's parts of those."""
+
+    def load(self, tensors: Mapping[str, torch.Tensor]) -> None:
+        """Load the result of either method.
+
+        Raises:
+            StateMismatch: it is of another script.
+        """
 
 
 def canonical_fqn(name: str) -> str:

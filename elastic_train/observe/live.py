@@ -21,7 +21,7 @@ from rich.text import Text
 
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.events import Record
-from elastic_train.observe import data_use, messages, table, vocabulary
+from elastic_train.observe import data_use, messages, table
 from elastic_train.observe.palette import TERMINAL
 from elastic_train.observe.status import controller_line, find_run
 from elastic_train.observe.summary import summary_lines
@@ -72,6 +72,7 @@ class LiveView:
         self._shown_step = 0
         self._step_line_t = -math.inf
         self._error_logged = False
+        self._tracebacks: set[str] = set()
 
     @property
     def has_reader(self) -> bool:
@@ -177,6 +178,16 @@ class LiveView:
                 self._event_messages.append(line)
         if line is not None and not self.console.is_interactive:
             self._print_line(line)
+        self._print_of_script(event)
+
+    def _print_of_script(self, event: Record) -> None:
+        """Print a script's output, and each of its tracebacks once. They stay on the screen, as under torchrun."""
+        text = event["text"] if event["event"] == "script_printed" else ""
+        is_its_error = self.run_state.has_script and event.get("cause") in ("exception", "config_error", "data_error")
+        if is_its_error and (trace := event.get("traceback", "")) not in self._tracebacks:
+            self._tracebacks.add(text := trace)
+        if text:
+            self._print_line("\n".join(map(printable, text.splitlines())))
 
     def _apply_metrics(self, record: Record) -> None:
         with self._lock:
@@ -261,11 +272,13 @@ def step_line(record: Record, run_state: RunState) -> str:
         if (value := number(record, name)) is not None:
             figures.append(f"{name}: {value:{form}}")
     if (rate := step_tokens_per_s(record, run_state.procs_per_replica)) is not None:
-        figures.append(f"{vocabulary.RATE}: {rate:,.0f}")
+        figures.append(f"{run_state.unit}/s: {rate:,.0f}")
     if record.get("memory_bytes"):
         figures.append(f"memory: {messages.size(record['memory_bytes'])}")
     speed = messages.speed({name: number(record, name) for name in SPEED})
     figures += [f"{name}: {text}" for name, text in speed.items()]
+    own = record.get("figures", {})
+    figures += [f"{name}: {value:.4g}" for name in own if (value := number(own, name)) is not None]
     return "  ".join(figures)
 
 

@@ -21,11 +21,10 @@ from elastic_train.event_types import IMPORT_WAIT, LINK_WAIT, PREEMPTED, SUPERVI
 from elastic_train.events import Record
 from elastic_train.observe import headline, vocabulary
 from elastic_train.observe.terminal import printable
-from elastic_train.observe.vocabulary import RATE
 from elastic_train.run_state.changes import Change
 from elastic_train.run_state.learning import FenceRecord, Return, Spike, Split
 from elastic_train.run_state.records import Recovery, Slowdown, Wait, is_drain, is_own_state
-from elastic_train.run_state.state import RunState
+from elastic_train.run_state.state import RunState, script_facts
 
 _CAUSES: Mapping[str, str] = {
     "proc_exit": "a process ended",
@@ -138,9 +137,9 @@ def _local(t: float, form: str) -> str:
         return "?"
 
 
-def rate(tokens_per_s: float) -> str:
+def rate(tokens_per_s: float, unit: str = "tokens") -> str:
     """Format a throughput: `1,234 tokens/s`."""
-    return f"{tokens_per_s:,.0f} {RATE}"
+    return f"{tokens_per_s:,.0f} {unit}/s"
 
 
 def speed(figures: Mapping[str, float | None]) -> dict[str, str]:
@@ -179,12 +178,12 @@ def amount(count: int) -> str:
     return f"{value / 1000:.3g} T"
 
 
-def tokens(trained: int, planned: int | None, which: str = "") -> str:
+def tokens(trained: int, planned: int | None, which: str = "", unit: str = "tokens") -> str:
     """Return `1.84 M of 2.21 M tokens (83 %)`, or `1.84 M tokens` if the plan is unknown."""
     if not planned:
-        return f"{amount(trained)} tokens"
+        return f"{amount(trained)} {unit}"
     # Round down, so that 100 % means complete.
-    return f"{amount(trained)} of {amount(planned)} tokens{which} ({100 * trained // planned} %)"
+    return f"{amount(trained)} of {amount(planned)} {unit}{which} ({100 * trained // planned} %)"
 
 
 def tokens_trained(run_state: RunState) -> str:
@@ -194,16 +193,17 @@ def tokens_trained(run_state: RunState) -> str:
         return ""
     if run_state.steps is None or step >= run_state.steps or not run_state.tokens_planned:
         since = " since the run was resumed" if run_state.tokens_before is None else ""
-        return f"trained on {tokens(trained, run_state.tokens_planned)}{since}"
+        return f"trained on {tokens(trained, run_state.tokens_planned, unit=run_state.unit)}{since}"
     due = run_state.tokens_planned_until(step)
     so_far = f" planned up to step {step}" if due else ""
-    return f"trained on {tokens(trained, due, so_far)}; the whole run plans {amount(run_state.tokens_planned)}"
+    share = tokens(trained, due, so_far, run_state.unit)
+    return f"trained on {share}; the whole run plans {amount(run_state.tokens_planned)}"
 
 
 def training_figures(run_state: RunState) -> str:
     """Describe throughput, learning rate, gradient norm and memory, as far as the log has them."""
     views = run_state.replicas.values()
-    parts = [] if run_state.tokens_per_s is None else [rate(run_state.tokens_per_s)]
+    parts = [] if run_state.tokens_per_s is None else [rate(run_state.tokens_per_s, run_state.unit)]
     ahead = max((view for view in views if view.lr is not None), key=lambda view: view.step, default=None)
     if ahead is not None:
         parts.append(f"learning rate {ahead.lr:.3g}")
@@ -700,6 +700,21 @@ def _run_started(event: Record, run_state: RunState) -> str:
     return ": ".join(filter(None, [began, headline.subject(run_state)]))
 
 
+def _script_joined(event: Record, run_state: RunState) -> str | None:
+    facts, first = script_facts(event), run_state.script
+    if differing := [name for name, value in facts.items() if value != first[name]]:
+        values = ", ".join(f"{name} {facts[name]} instead of {first[name]}" for name in differing)
+        return f"warning: replica {event['replica']} has built another model or batch than the first one: {values}"
+    if event["replica"] != run_state.first_to_join or event.get("incarnation"):
+        return None
+    trained, parameters = event.get("trained_parameters", 0), event.get("parameters", 0)
+    text = f"the script trains {f'{trained:,} of ' * (trained < parameters)}{parameters:,} parameters"
+    if event.get("samples"):
+        epochs = event["tokens"] / event["samples"]
+        text += f" on {event['samples']:,} samples, {event['step_tokens']:,} in a step: {epochs:,.2f} epochs in all"
+    return text
+
+
 def _syncs_lost(event: Record, run_state: RunState) -> str:
     return (
         f"the run has gone back to step {event['inner_step']} and trains the later steps again: their syncs were lost "
@@ -755,6 +770,7 @@ FORMATTERS: Mapping[str, Callable[[Record, RunState], str | None]] = {
     "checkpoint_saved": _checkpoint,
     "checkpoint_found": _checkpoint,
     "validated": _validated,
+    "script_joined": _script_joined,
     "data_repeats": lambda e, _: f"{e['source']} begins its second epoch: its data repeats from here on",
     "fault_injected": _fault_injected,
     "drain_started": _drain_started,

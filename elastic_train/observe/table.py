@@ -97,7 +97,7 @@ def replicas(
             views, key=lambda view: (view.is_removed, conditions[view.slot].ink in ("train", "good"), view.slot)
         )
         shown = sorted(troubled_first[: max(1, limit)], key=lambda view: view.slot)
-    rows = [_cells(view, conditions[view.slot], now) for view in shown]
+    rows = [_cells(view, conditions[view.slot], now, run_state.unit) for view in shown]
     if all(view.mfu is None for view in views):
         without = (*without, "mfu")
     names = _fitting([{name: row[name] for name in row if name not in without} for row in rows], width)
@@ -133,7 +133,7 @@ def _fitting(rows: list[dict[str, Text]], width: int) -> list[str]:
     return names
 
 
-def _cells(view: ReplicaView, condition: vocabulary.ReplicaCondition, now: float | None) -> dict[str, Text]:
+def _cells(view: ReplicaView, condition: vocabulary.ReplicaCondition, now: float | None, unit: str) -> dict[str, Text]:
     """Return a replica's cells by column, the most important first."""
     sync, is_away = view.last_sync, condition.ink in ("down", DRAIN)
     speed = {} if is_away else messages.speed({"tps": view.tps, "mfu": view.mfu})
@@ -141,7 +141,7 @@ def _cells(view: ReplicaView, condition: vocabulary.ReplicaCondition, now: float
         "restarts": str(view.incarnation),
         "step": str(view.step or "-"),
         "loss": "-" if view.loss is None else f"{view.loss:.4f}",
-        vocabulary.RATE: "-" if view.step_tokens_per_s is None or is_away else f"{view.step_tokens_per_s:,.0f}",
+        f"{unit}/s": "-" if view.step_tokens_per_s is None or is_away else f"{view.step_tokens_per_s:,.0f}",
         "host": printable(vocabulary.listed(view.hosts, 1)),
         "pid": vocabulary.listed(view.pids, 1),
     }

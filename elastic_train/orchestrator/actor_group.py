@@ -168,6 +168,12 @@ class ReplicaActorGroup:
         replies = await self._gather([handle.call(handle.actor.evaluate) for handle in self._handles])
         return replies if isinstance(replies, ReplicaFailure) else None
 
+    async def conclude(self) -> ReplicaFailure | None:
+        """Run what a script does after its loop."""
+        await self._require_all()
+        replies = await self._gather([handle.call(handle.actor.conclude) for handle in self._handles])
+        return replies if isinstance(replies, ReplicaFailure) else None
+
     async def make_up_evaluation(self, outer_step: int) -> None:
         """Request an evaluation that another replica has lost."""
         await self._handles[0].call_with_timeout(self._handles[0].actor.make_up_evaluation, outer_step)

@@ -150,7 +150,9 @@ def plan_job_run(config: RunConfig, run_dir: Path, resume: Location | None, *, i
             # It is to be longer now. If it has left only weights, the resume says so, and does not begin anew.
             return job_run if job_run.resumes_own else replace(job_run, resume=run, resumes_own=True)
         if checkpoints:
-            return job_run if _final_checkpoint(config, run) is None else replace(job_run, finished=run)
+            # A script has more to do after its last checkpoint.
+            is_open = config.job.script or _final_checkpoint(config, run) is None
+            return job_run if is_open else replace(job_run, finished=run)
     return job_run
 
 

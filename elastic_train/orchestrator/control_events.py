@@ -57,6 +57,14 @@ class Validated(ControlEvent, name="validated"):
 
 
 @dataclass(frozen=True)
+class ScriptJoined(ControlEvent, name="script_joined"):
+    """The controller plans with that batch from now on."""
+
+    batch_size: int
+    accumulate: int
+
+
+@dataclass(frozen=True)
 class SlotEvent(ControlEvent):
     """An event of one slot."""
 

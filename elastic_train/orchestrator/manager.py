@@ -40,6 +40,8 @@ logger = logging.getLogger(__name__)
 _MERGE_S = 0.2
 _EVENT_WAIT_S = 30.0
 _POLL_S = 0.5
+_CONCLUSIONS = 3
+"""Replicas that may fail after the loop of their script. The script is probably the cause then."""
 
 _IN_THE_RUN = frozenset({ReplicaState.RUNNING, ReplicaState.DRAINING})
 """States in which a replica may yet train to the end."""
@@ -181,17 +183,29 @@ class OrchestrationManager:
                         task.cancel()
                         slot.apply(Trigger.PEERS_FINISHED)
                 await self._run.evaluations.evaluate_end(finished)
-                return RunResult(status="succeeded")
+                return await self._conclude(finished)
             has_lost_writers, finished_at = True, None
             for slot in finished:
                 self._slot_set.track(slot.restart_after_lost_end(), slot)
         if stop is not None:
             if has_lost_writers and await accept_written_end(self._run):
-                return RunResult(status="succeeded")
+                return await self._conclude([])
             return RunResult(status="failed", cause=stop.cause, reason=stop.reason)
         if slot_end is not None and slot_end.cause is not None:
             return RunResult(status="failed", cause=slot_end.cause, reason=f"no replica is left: {slot_end.reason}")
         return RunResult(status="failed", cause="exception", reason="no replica could write the last state")
+
+    async def _conclude(self, finished: list[ReplicaSlot]) -> RunResult:
+        """Have one replica run the rest of its script, which may change the model. If it fails, ask the next."""
+        if not self._run.config.job.script:
+            return RunResult(status="succeeded")
+        cause, error = "proc_exit", "no replica was left for it"
+        for slot in finished[:_CONCLUSIONS]:
+            if (failure := await slot.conclude()) is None:
+                return RunResult(status="succeeded")
+            cause, error = failure.cause, failure.error
+        reason = f"all steps are trained and in the checkpoint, but the script failed after its loop: {error}"
+        return RunResult(status="failed", cause=cause, reason=reason)
 
     def _is_awaited(self, slot: ReplicaSlot, finished: ReplicaSlot, waited_s: float) -> bool:
         """Return whether the last write waits for a slot. One that it needs for nothing gets only the grace window."""

@@ -47,6 +47,8 @@ def requested_settings(
     named = {key: setting.value for key, setting in layer.given.items() if key in keys()}
     if problems := [*layer.problems, *(_refusal(key) for key in named if key not in LIVE_KEYS)]:
         raise ConfigError("\n".join(problems))
+    if config.job.script and (key := next((key for key in named if key in ("optimizer.lr", EPOCHS)), None)):
+        raise ConfigError(f"{key} is not in force with a script, which decides that itself")
     if not (named or weights):
         raise ConfigError(f"name what to change: --weight, or one of {', '.join(LIVE_KEYS)}")
     named |= {key: None for key in (GRACE, LATER_INTERVALS) if named.get(key) == OFF}

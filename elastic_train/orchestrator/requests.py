@@ -193,7 +193,7 @@ class Requests:
         yield from no_room_notes(config, replicas)
         if (shards := self._shards()) is None:
             training, first = config.training, self._run.config.orchestrator.replicas
-            passes = tokens_of_step(self._run.config) // (
+            passes = tokens_of_step(config) // (
                 training.local_batch_size * training.seq_len * config.data_parallel_degree
             )
             rows = 1 if config.parallelism.pipeline_parallel_degree > 1 else training.local_batch_size
@@ -244,7 +244,7 @@ class Requests:
             ):
                 text += f", but {LATER_INTERVALS} has replaced that interval by {planned} meanwhile"
             old_lr, new_lr = learning_rate(before, step + 1), learning_rate(live.config, step + 1)
-            if settings.keys() & {"optimizer.lr", STEPS} and old_lr != new_lr:
+            if settings.keys() & {"optimizer.lr", STEPS} and old_lr != new_lr and not before.job.script:
                 text += f"; that step's learning rate is {new_lr:.3g} instead of {old_lr:.3g}"
             return _Outcome(True, text)
 

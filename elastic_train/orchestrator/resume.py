@@ -278,7 +278,8 @@ def _check_fit(checkpoint: Checkpoint, config: RunConfig) -> None:
             "keys the values that they had"
         )
     # The steps of a submitted job's epochs are not counted yet.
-    if config.training.epochs is None and checkpoint.info.step >= config.training.steps:
+    # Of a script, the lines after the loop may be left.
+    if config.training.epochs is None and checkpoint.info.step >= config.training.steps + bool(config.job.script):
         raise ConfigError(
             f"the checkpoint {checkpoint.path} is of step {checkpoint.info.step} and training.steps is "
             f"{config.training.steps}: raise training.steps or training.epochs, which count from step 0"
@@ -318,7 +319,7 @@ def resume_notes(
         *([] if names_checkpoint(config, resume) else continuation_notes(checkpoint, resumes=True)),
         *_averaging_notes(config, checkpoint),
         *_interval_notes(config, checkpoint),
-        *_schedule_notes(config, checkpoint),
+        *([] if config.job.script else _schedule_notes(config, checkpoint)),
         *_precision_notes(config, checkpoint),
         *_staying_notes(
             [folder for folder in folders if folder.resolve() not in pruned_folders and step_folders(folder)]
@@ -341,7 +342,9 @@ def _averaging_notes(config: RunConfig, checkpoint: Checkpoint) -> Iterator[str]
             f"diloco.gradient_steps = {config.diloco.gradient_steps} lies behind, so DiLoCo goes on: "
             f"--diloco.gradient_steps {config.training.steps} would average gradients to the end"
         )
-    if does and (folder := resumed_run(checkpoint.path)) is not None and (old_config := config_in(folder)):
+    # A script has its batch in no config.
+    folder = resumed_run(checkpoint.path) if does and not config.job.script else None
+    if folder is not None and (old_config := config_in(folder)):
         yield from _batch_notes(config, old_config)
 
 

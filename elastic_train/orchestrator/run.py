@@ -241,7 +241,8 @@ def _store_inputs(config: RunConfig, data: RunData, code: bytes, folder: run_fol
     if code:
         (folder.path / CODE_FILE).write_bytes(code)
     (folder.path / DATA_FILE).write_text(to_json(data), encoding="utf-8")
-    copy_tokenizer(tokenizer_folder(config.model.hf_assets_path), folder.path / TOKENIZER)
+    if data.tokenizer is not None:
+        copy_tokenizer(tokenizer_folder(config.model.hf_assets_path), folder.path / TOKENIZER)
     if data.chat_template:
         write_template(folder.path / TOKENIZER, data.chat_template)
     publish_run_files(config, folder.path)
@@ -266,7 +267,8 @@ def _run_fork_server(config: RunConfig, folder: run_folder.RunFolder, view: View
             environment, accelerators=bool(accelerators.ids), modules=rank_modules(config), output=log.descriptor
         ),
     ):
-        view.show_progress("importing PyTorch, torchtitan and torchft, once for all ranks")
+        libraries = "PyTorch and torchft" if config.job.script else "PyTorch, torchtitan and torchft"
+        view.show_progress(f"importing {libraries}, once for all ranks")
         yield
 
 

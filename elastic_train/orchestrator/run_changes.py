@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from elastic_train.config import RunConfig
 from elastic_train.config.live import REPLICAS, ConfigHistory, Settings, with_settings
+from elastic_train.config.script import with_batch
 from elastic_train.diloco.revision import LiveConfig, Revision
 from elastic_train.events import EventLog, Record
 from elastic_train.lighthouse.members import RunChange
-from elastic_train.orchestrator.control_events import RunChanged, control_event
+from elastic_train.orchestrator.control_events import RunChanged, ScriptJoined, control_event
 from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.replica.incarnation import schedule_of
 
@@ -103,3 +105,8 @@ class RunChanges:
         event, lowest = control_event(record), max(self.start.number + 1, self.committed.revision.number)
         if isinstance(event, RunChanged) and event.revision >= lowest:
             self.committed.load(Revision.from_fields(record))
+        elif isinstance(event, ScriptJoined):
+            live = self.committed
+            amended = partial(with_batch, batch_size=event.batch_size, accumulate=event.accumulate)
+            self._config, self.wanted = amended(self._config), amended(self.wanted)
+            live.first_config, live.config = self._config, amended(live.config)

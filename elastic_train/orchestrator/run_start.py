@@ -10,6 +10,7 @@ from pathlib import Path
 
 from elastic_train.config import RunConfig, digest
 from elastic_train.config.derived import global_step_tokens
+from elastic_train.config.script import reads_own_dataset
 from elastic_train.data.run_data import RunData
 from elastic_train.events import Record
 from elastic_train.futures import from_storage
@@ -51,9 +52,12 @@ async def log_start(run: RunContext, name: str) -> None:
         replicas=config.orchestrator.replicas,
         procs_per_replica=config.orchestrator.procs_per_replica,
         steps=config.training.steps,
-        tokens=start.tokens,
+        # A script tells its batch later.
+        tokens=None if config.job.script else start.tokens,
         tokens_before=start.tokens_before,
-        step_tokens=global_step_tokens(config),
+        step_tokens=None if config.job.script else global_step_tokens(config),
+        script=next(iter(config.job.script), None),
+        unit="samples" if reads_own_dataset(config) else None,
         config_digest=digest(config),
         version=full_version(),
         name=name,

@@ -400,6 +400,14 @@ class ReplicaSlot:
         await self.merge_events()
         return failure
 
+    async def conclude(self) -> ReplicaFailure | None:
+        """Run what a script does after its loop."""
+        assert self._hosts.actor_group is not None, "the ReplicaActors outlive training"
+        try:
+            return await self._hosts.actor_group.conclude()
+        except ReplicaActorLost as lost:
+            return self._log_failure(self._hosts.abandon_actor_group(lost))
+
     async def make_up_evaluation(self, outer_step: int) -> None:
         """Ask the training replica for an evaluation that another has lost. Raises as ``call_with_timeout`` does."""
         if self._hosts.actor_group is not None:

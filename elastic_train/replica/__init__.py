@@ -17,6 +17,8 @@ A rank trains:
 - ``loop``: the training loop
 - ``steps``: the interface by which a trainer gets its passes from that loop
 - ``trainer``: the model and its passes, by torchtitan
+- ``script``: a user's own loop in its place
+- ``rank_services``: what either gets of its rank
 - ``rank_context``: the settings and connections that the loop's parts share
 - ``training_state``: what training changes, which checkpoints store and joiners load
 - ``rank_setup``: the environment before torchtitan builds a rank, and checks and notes after it

@@ -229,6 +229,12 @@ class ReplicaActor(Actor):
         return replies if isinstance(replies, ReplicaFailure) else None
 
     @concurrent_endpoint
+    async def conclude(self) -> ReplicaFailure | None:
+        """Run what a script does after its loop."""
+        replies = await self._supervisor.call_all_ranks(lambda trainer: trainer.conclude.call_one())
+        return replies if isinstance(replies, ReplicaFailure) else None
+
+    @concurrent_endpoint
     async def make_up_evaluation(self, outer_step: int) -> None:
         """Ask rank 0, which must be on this host, for an evaluation that another replica has lost."""
         await self._call_rank(0, lambda procs: procs.drain_actor(0).make_up.call_one(outer_step))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 
+from elastic_train.config.script import reads_own_dataset
 from elastic_train.data.host_cache.preparation import record_notes
 from elastic_train.data.loader import ElasticDataLoader
 from elastic_train.data.mixing import epochs_note, names_of, tokens_to_come
@@ -23,7 +24,8 @@ class DataEvents:
         self._context = context
         self._loader = loader
         self._names = names_of(context.config, self._loader.sources)
-        if counts_data:
+        # A script goes through its dataset many times on purpose.
+        if counts_data and not reads_own_dataset(context.config):
             self._loader.on_repeat = lambda source: events.emit("data_repeats", source=self._names[source])
         context.live.listeners.append(self._note_replicas_without_data)
 
@@ -37,7 +39,8 @@ class DataEvents:
                 holdout = holdout_of(source, config.training.seq_len).note(config, source)
                 context.sync_events.note_once(holdout, first, holdout)
             epochs = epochs_note(name, tokens, progress.epoch_tokens, progress.tokens)
-            context.sync_events.note_once(epochs, first, epochs)
+            if not reads_own_dataset(config):
+                context.sync_events.note_once(epochs, first, epochs)
         # Only a host that has converted the data has seen all of it.
         data = context.incarnation.data
         for note in () if data is None else record_notes(data, logger.info):

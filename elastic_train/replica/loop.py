@@ -23,7 +23,7 @@ import traceback
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
-from typing import Protocol
+from typing import Any, Protocol
 
 import torch
 
@@ -37,13 +37,12 @@ from elastic_train.diloco.gradients.hooks import PassResult
 from elastic_train.diloco.gradients.shares import MicroBatch
 from elastic_train.diloco.interval import Trained
 from elastic_train.diloco.replica_group import ReplicaBroken
-from elastic_train.events import EventWriter
 from elastic_train.replica.checkpoint.checkpointer import Checkpointer
 from elastic_train.replica.checkpoint.content import OuterContent, load_checkpoint
 from elastic_train.replica.data_events import DataEvents
 from elastic_train.replica.data_gate import DataGate
 from elastic_train.replica.drain_request import DrainNow, DrainRequest
-from elastic_train.replica.engines.builder import EngineBuilder, LoopCallbacks
+from elastic_train.replica.engines.builder import LoopCallbacks
 from elastic_train.replica.evaluation.evaluator import Evaluator
 from elastic_train.replica.evaluation.turns import MAKE_UP
 from elastic_train.replica.health.error_text import one_line
@@ -53,6 +52,7 @@ from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.incarnation import GaveUp, TrainEnd, TrainResult
 from elastic_train.replica.pace import Pace
 from elastic_train.replica.rank_context import RankContext
+from elastic_train.replica.rank_services import RankServices
 from elastic_train.replica.rank_setup import device_notes, open_replica_store
 from elastic_train.replica.startup import rank_parent
 from elastic_train.replica.steps import Pass, StepParts, StepResult
@@ -92,13 +92,11 @@ class TrainingLoop:
     The constructor does all that needs no peer. ``Steps(loop.run())`` then trains to the end of the run.
     """
 
-    def __init__(
-        self, trainer: ModelTrainer, engine_builder: EngineBuilder, *, events: EventWriter, drain_request: DrainRequest
-    ) -> None:
-        """``engine_builder`` is prepared already, as that work overlaps with the build of the model."""
+    def __init__(self, trainer: ModelTrainer, services: RankServices) -> None:
         self._trainer = trainer
-        self._engine_builder = engine_builder
-        self._drain_request = drain_request
+        self._services = services
+        self._engine_builder = services.engine_builder
+        self._drain_request = drain_request = services.drain_request
         self.context = context = trainer.context
         self.state = state = trainer.state
         self.tokens_trained = 0
@@ -110,6 +108,10 @@ class TrainingLoop:
         self.step_s = 0.0
         """Mean duration of an inner step in the last interval."""
         self.pace = Pace(context.device)
+        self.is_first = services.is_first
+        """Whether this replica is the lowest that took part in its last commit."""
+        self.applied_outer_step = context.schedule.first
+        """That of the committed data positions. The engine is ahead of it until ``apply_sync``."""
         self.is_orphan = False
         """Whether a rank of this replica has lost the controller."""
         self.has_stopped = False
@@ -127,7 +129,7 @@ class TrainingLoop:
         if incarnation.joining and not context.config.diloco.traits.heals_in_quorum:
             # A heal in the quorum is torchft's, and brings all parameters.
             trainer.load_frozen_weights()
-        self._data_events = DataEvents(context, state.dataloader, events, counts_data=trainer.counts_data)
+        self._data_events = DataEvents(context, state.dataloader, services.events, counts_data=trainer.counts_data)
         if not (incarnation.joining or incarnation.restores):
             self._log_plan()
         elif restored is not None:
@@ -148,7 +150,7 @@ class TrainingLoop:
             gate=self._data_gate.batches,
             counts_data=trainer.counts_data,
         )
-        self._group = engine_builder.make_group(context)
+        self._group = self._engine_builder.make_group(context)
         self._engine: OuterSync | None = None
         for optimizer in state.optimizers:
             optimizer.register_step_pre_hook(self._on_optimizer_step)
@@ -251,6 +253,13 @@ class TrainingLoop:
         """Evaluate the shared model, before or after ``run``. All ranks must call this."""
         assert self._evaluator is not None, "only a run with evaluations asks for one"
         self._evaluator.evaluate_idle(self.engine)
+
+    def write_metrics(self, record: dict[str, Any]) -> None:
+        """Append a logged step to metrics.jsonl. One rank of the replica calls this."""
+        incarnation = self.context.incarnation
+        origin = {"t": round(runtime.now(), 6), "replica": incarnation.slot, "incarnation": incarnation.number}
+        progress = {"outer_step": self.outer_step, "tokens": self.tokens_trained}
+        self._services.metrics.append(origin | progress | record)
 
     def close(self) -> None:
         self._checkpointer.close()
@@ -441,6 +450,7 @@ class TrainingLoop:
             self.pace.add_step(first_mark, tokens)
         elif tokens:
             self._trainer.on_first_step()
+            self._services.record_memory_need(context.device)
             context.sync_events.on_first_step(step, detect().kind, describe_hardware(context.device))
         self.engine.step_ended(
             Trained(
@@ -489,7 +499,9 @@ class TrainingLoop:
         """Update step, LR and data positions after a sync. Save and evaluate if due."""
         context, predecessor = self.context, self.engine
         self.engine, self.state.is_loaded = predecessor.successor, True
-        self.state.counters.step = context.schedule.start(sync.outer_step)
+        self.state.counters.step, self.applied_outer_step = context.schedule.start(sync.outer_step), sync.outer_step
+        if sync.participants:
+            self.is_first = min(sync.participants) == context.incarnation.slot
         move_lr_to(self.state.lr_schedulers, self.step)
         if (revision := context.live.revision) != self._logged_revision:
             # Joiners log it too, as the events of the replicas that made it may be lost.

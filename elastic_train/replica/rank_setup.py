@@ -57,11 +57,11 @@ def check_vocabulary(title: str, *, tokenizer_size: int, model_size: int) -> Non
 
 def device_notes(config: RunConfig) -> Iterable[str]:
     """Yield what the user should know about training on this device."""
-    if detect().kind == "cpu":
+    if detect().kind == "cpu" and not config.job.script:
         yield _ON_CPU + ("" if config.model.mask_documents or is_wrapped(config.model) else _UNMASKED)
-    elif config.diloco.backend == "auto":
+    elif detect().kind != "cpu" and config.diloco.backend == "auto":
         yield _AUTO_IS_GLOO
-    if compiles(config):
+    if compiles(config) and not config.job.script:
         yield _COMPILES
 
 

@@ -42,6 +42,7 @@ from elastic_train.replica.incarnation import (
 from elastic_train.replica.log_segments import Segment, SegmentEvents, if_ranks_can_open
 from elastic_train.replica.memory_files import MemoryFiles, keeps_memory
 from elastic_train.replica.startup.fork_folder import is_importing
+from elastic_train.replica.startup.fork_supervisor import trainer_module
 from elastic_train.replica.startup.rank_launch import Procs, Standby, StandbyState, take_furthest
 from elastic_train.replica.trainer_actor import TrainerActor
 from elastic_train.site_command import CommandFailed, SiteCommand
@@ -243,9 +244,9 @@ class RankSupervisor:
         incarnation = self.incarnation
         if incarnation is None:
             return
-        recovery = incarnation.config.recovery
+        recovery, module = incarnation.config.recovery, trainer_module(incarnation.config)
         standby = self._standbys.setdefault(
-            number, Standby(silence_s=recovery.silence_timeout_s, start_s=recovery.start_hang_timeout_s)
+            number, Standby(silence_s=recovery.silence_timeout_s, start_s=recovery.start_hang_timeout_s, module=module)
         )
         if standby.state is StandbyState.READY:
             # It was lost on another host only.

@@ -14,16 +14,18 @@ the trainer's thread between two passes, and an error in a pass has the trainer'
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import torch
 
 from elastic_train.config import ConfigError
-from elastic_train.data.loader import Batch
 from elastic_train.diloco.engine import Passes
 from elastic_train.diloco.gradients.hooks import Clipping, PassResult
 from elastic_train.diloco.gradients.shares import MicroBatch
 from elastic_train.replica.incarnation import TrainEnd
+
+if TYPE_CHECKING:
+    from elastic_train.data.loader import Batch
 
 
 class Pass(NamedTuple):
@@ -126,4 +128,8 @@ class Steps:
         try:
             self._pass = self._loop.send(result)
         except StopIteration as stop:
+            if stop.value is None:
+                raise RuntimeError(
+                    "the training loop has failed before, and the script has caught that error"
+                ) from None
             self._pass, self.end = None, stop.value

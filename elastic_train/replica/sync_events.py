@@ -212,7 +212,7 @@ class SyncEvents:
         outer_step: int,
         step: int,
         loss: float,
-        tokens: int,
+        tokens: int | None,
         duration_s: float,
         sources: Sequence[dict[str, Any]] = (),
     ) -> None:

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 from elastic_train import runtime
 
@@ -25,19 +23,17 @@ from elastic_train.data.sample_log import SampleLog
 from elastic_train.device import choose_cpu_kernels
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.events import EventWriter
-from elastic_train.replica.accelerator_checks import FREE_WITHIN_S, MemoryNeed, require_accelerator
 from elastic_train.replica.drain_request import DrainRequest
-from elastic_train.replica.engines.factory import make_engine_builder
 from elastic_train.replica.evaluation.evaluator import Evaluator
+from elastic_train.replica.evaluation.held_out import HeldOutLoss
 from elastic_train.replica.fault_injection import FaultPlan
 from elastic_train.replica.health.heartbeat import Heartbeat, Phase
 from elastic_train.replica.incarnation import Incarnation, TrainEnd
 from elastic_train.replica.loop import TrainingLoop
 from elastic_train.replica.own_code import archive
-from elastic_train.replica.rank_context import RankContext
-from elastic_train.replica.rank_setup import builds_slowly, check_vocabulary, set_environment
+from elastic_train.replica.rank_services import RankServices
+from elastic_train.replica.rank_setup import builds_slowly, check_vocabulary
 from elastic_train.replica.steps import Steps
-from elastic_train.replica.sync_events import SyncEvents
 from elastic_train.replica.titan.comm_traces import defer_traces_folder
 from elastic_train.replica.titan.garbage import GarbageCollector
 from elastic_train.replica.titan.gpu_kernels import fallback_note, without_deepep
@@ -73,13 +69,9 @@ class ElasticTrainer(PaddingTrainer):
         drain_request: DrainRequest,
     ) -> None:
         config = incarnation.config
-        require_accelerator(config, titan_fixes.DEVICE, os.environ)
-        engine_builder = make_engine_builder(config.diloco)
-        engine_builder.prepare(incarnation, events)
-        self._memory_need = MemoryNeed(incarnation.memory_need_file(int(os.environ["RANK"])))
-        if not self._memory_need.wait(lambda: torch.cuda.mem_get_info(int(os.environ["LOCAL_RANK"]))[0]):
-            events.emit("note", text=f"the accelerator's memory is still in use after {FREE_WITHIN_S:g} s; going on")
-        set_environment(incarnation)
+        services = RankServices.start(
+            incarnation, events=events, metrics=metrics, heartbeat=heartbeat, faults=faults, drain_request=drain_request
+        )
         choose_cpu_kernels()
         archive.use(incarnation.code)
         # A donor, a checkpoint or a file will replace the initial weights.
@@ -96,15 +88,7 @@ class ElasticTrainer(PaddingTrainer):
         )
         super().__init__(defer_traces_folder(self._translate(config)))
         replica_group = self._replica_group
-        self.context = RankContext(
-            incarnation=incarnation,
-            device=self.device,
-            live=incarnation.make_live_config(),
-            replica_group=replica_group,
-            heartbeat=heartbeat,
-            sync_events=SyncEvents(events, replica_group),
-            faults=faults,
-        )
+        self.context = services.make_context(self.device, replica_group)
         self.state = TrainingState(
             model_parts=self.model_parts,
             optimizers=self.optimizers,
@@ -118,8 +102,6 @@ class ElasticTrainer(PaddingTrainer):
         self._follow_learning_rate()
         self.metrics_processor.note = lambda text: events.emit("note", text=text)
         self.metrics_processor.gather_texts = replica_group.gather_texts
-        if replica_group.rank == logging_rank(self.parallel_dims, self.config.parallelism.pipeline_parallel_schedule):
-            self.metrics_processor.sink = lambda record: self._write_metrics(record, metrics)
 
         batch_rank = self.parallel_dims.get_mesh("batch").get_local_rank() if self.parallel_dims.dp_enabled else 0
         batch_ranks = replica_group.gather_int(batch_rank)
@@ -146,8 +128,10 @@ class ElasticTrainer(PaddingTrainer):
         )
         for note in filter(None, (self._fallback_note, *quantization_notes(config, self.model_config))):
             self.context.sync_events.note_once(note, self.context.schedule.first, note)
-        self.loop = TrainingLoop(self, engine_builder, events=events, drain_request=drain_request)
+        self.loop = TrainingLoop(self, services)
         self.metrics_processor.take_pace = partial(self.loop.pace.take, replica_group.gather)
+        if replica_group.rank == logging_rank(self.parallel_dims, self.config.parallelism.pipeline_parallel_schedule):
+            self.metrics_processor.sink = self.loop.write_metrics
 
     def init_distributed(self) -> ParallelDims:
         """Also let the ranks agree on the experts' exchange. torchtitan calls this before it builds the model."""
@@ -205,14 +189,8 @@ class ElasticTrainer(PaddingTrainer):
     def make_evaluator(self, drain_request: DrainRequest, has_trained: Callable[[], bool]) -> Evaluator | None:
         if not self.context.config.validation.enable:
             return None
-        return Evaluator(
-            self.context,
-            self.model_parts,
-            self.validator,
-            drain_request,
-            counts_data=self.counts_data,
-            has_trained=has_trained,
-        )
+        measure = HeldOutLoss(self.context, self.model_parts, self.validator, counts_data=self.counts_data)
+        return Evaluator(self.context, self.model_parts, measure, drain_request, has_trained=has_trained)
 
     def train_all(self, steps: Steps) -> TrainEnd:
         """Run the loop's passes, until it ends."""
@@ -233,8 +211,6 @@ class ElasticTrainer(PaddingTrainer):
 
     def on_first_step(self) -> None:
         set_pg_timeouts(timedelta(seconds=self.config.comm.train_timeout_seconds), self.parallel_dims)
-        if titan_fixes.DEVICE.kind != "cpu":
-            self._memory_need.record(torch.cuda.memory_reserved(self.device))
 
     @contextmanager
     def _own_random_numbers(self) -> Iterator[None]:
@@ -254,16 +230,3 @@ class ElasticTrainer(PaddingTrainer):
         live = self.context.live
         has_changed = live.revision.settings.keys() & {"optimizer.lr", STEPS}
         self.lr_schedulers.follow(live.config if has_changed else None, live.first_config.optimizer.lr)
-
-    def _write_metrics(self, record: dict[str, Any], metrics: LineFile) -> None:
-        """Append a logged step to metrics.jsonl."""
-        metrics.append(
-            {
-                "t": round(runtime.now(), 6),
-                "replica": self.context.incarnation.slot,
-                "incarnation": self.context.incarnation.number,
-                "outer_step": self.loop.outer_step,
-                "tokens": self.loop.tokens_trained,
-                **record,
-            }
-        )

@@ -41,6 +41,7 @@ from elastic_train.replica.incarnation import (
     TrainEnd,
 )
 from elastic_train.replica.log_segments import SegmentEvents
+from elastic_train.replica.startup.fork_supervisor import trainer_module
 from elastic_train.replica.startup.rank_proxy import NOT_FORKED_VARIABLE
 from elastic_train.storage.line_file import LineFile
 
@@ -49,6 +50,7 @@ if TYPE_CHECKING:
 
     from elastic_train.replica.loop import TrainingLoop
     from elastic_train.replica.orphan import OrphanGuard
+    from elastic_train.replica.script.thread import ScriptThread
     from elastic_train.replica.trainer import ElasticTrainer
 
 logger = logging.getLogger(__name__)
@@ -87,7 +89,9 @@ class TrainerActor(Actor):
         self._store: TCPStore | None = None
         self._archive: Path | None = None
         """Of its compile cache; None: it compiles nothing, or into a folder of the user's."""
-        self._trainer: ElasticTrainer | None = None
+        self._trainer: ElasticTrainer | ScriptThread | None = None
+        self._script: ScriptThread | None = None
+        """The trainer, if that is a user's script."""
         self._guard: OrphanGuard | None = None
 
     @endpoint
@@ -102,13 +106,13 @@ class TrainerActor(Actor):
         with self._report_errors():
             self._build(port)
             if self._incarnation.is_successor:
-                self._loop().prepare_to_join()
+                self._call(self._loop().prepare_to_join)
 
     @endpoint
     def await_slot(self) -> None:
         """On a successor, between ``build`` and ``train``: keep its state current, until ``DrainActor.free_slot``."""
         with self._report_errors():
-            self._loop().await_slot()
+            self._call(self._loop().await_slot)
 
     @endpoint
     def train(self, late: bool) -> TrainEnd:
@@ -127,7 +131,7 @@ class TrainerActor(Actor):
         """Write the ``full`` state, or the parameters only. Return the reason if that fails; the rank lives on."""
         with self._report_errors():
             try:
-                self._loop().save(full)
+                self._call(lambda: self._loop().save(full))
             except NotWritten as error:
                 return str(error)
             return None
@@ -136,13 +140,20 @@ class TrainerActor(Actor):
     def finish_write(self) -> None:
         """Wait for a checkpoint that is being written in the background."""
         with self._report_errors():
-            self._loop().finish_write()
+            self._call(self._loop().finish_write)
 
     @endpoint
     def evaluate(self) -> None:
         """Evaluate the shared model, before or after training."""
         with self._report_errors():
-            self._loop().evaluate()
+            self._call(self._loop().evaluate)
+
+    @endpoint
+    def conclude(self) -> None:
+        """Run what a script does after its loop."""
+        assert self._script is not None, "only a run with a script asks for this"
+        with self._report_errors():
+            self._script.conclude()
 
     @endpoint
     def close(self) -> None:
@@ -154,6 +165,10 @@ class TrainerActor(Actor):
         assert self._trainer is not None, "build comes first"
         return self._trainer.loop
 
+    def _call(self, work: Callable[[], None]) -> None:
+        """Do work in the thread that trains."""
+        work() if self._script is None else self._script.call(work)
+
     def _prepare(self) -> PreparedRank:
         incarnation, rank = self._incarnation, self._rank
         redirect_output(rank_log_path(incarnation.run_dir, incarnation.slot, rank))
@@ -164,7 +179,7 @@ class TrainerActor(Actor):
         # With it torchft's DiLoCo reduces in buckets, which leave out any tensor that is larger than one.
         os.environ.pop("TORCHFT_USE_BUCKETIZATION", None)
 
-        import elastic_train.replica.trainer  # noqa: F401
+        import_module(trainer_module(incarnation.config))
         from elastic_train.exchange.store import open_store
         from elastic_train.replica.compilation.cache import archive_name, compiles, has_own_cache
 
@@ -216,24 +231,32 @@ class TrainerActor(Actor):
         fault_injection.install(plan)
 
         from elastic_train.replica.compilation.cache import CompileCache, compiles
-        from elastic_train.replica.compilation.compiler_fixes import adapt_compiler
-        from elastic_train.replica.trainer import ElasticTrainer
 
         cache = CompileCache(events)
         if self._archive is not None:
             cache.open(self._archive, incarnation.number)
         set_torchrun_env(incarnation, rank, port)
-        self._trainer = ElasticTrainer(
-            incarnation,
-            events=events,
-            metrics=LineFile(paths.metrics),
-            heartbeat=heartbeat,
-            faults=plan,
-            drain_request=drain_request.current_request(),
-        )
-        adapt_compiler(self._trainer.model_parts, incarnation.config)
+        services: dict[str, Any] = {
+            "events": events,
+            "metrics": LineFile(paths.metrics),
+            "heartbeat": heartbeat,
+            "faults": plan,
+            "drain_request": drain_request.current_request(),
+        }
+        if incarnation.config.job.script:
+            from elastic_train.replica.rank_services import RankServices
+            from elastic_train.replica.script.thread import ScriptThread
+
+            self._trainer = self._script = ScriptThread(RankServices.start(incarnation, **services))
+            self._script.build()
+        else:
+            from elastic_train.replica.compilation.compiler_fixes import adapt_compiler
+            from elastic_train.replica.trainer import ElasticTrainer
+
+            self._trainer = ElasticTrainer(incarnation, **services)
+            adapt_compiler(self._trainer.model_parts, incarnation.config)
         if compiles(incarnation.config):
-            for optimizer in self._trainer.optimizers:
+            for optimizer in self._loop().state.optimizers:
                 optimizer.register_step_post_hook(lambda *_: cache.pack_if_compiled())
 
     @contextmanager
@@ -246,7 +269,7 @@ class TrainerActor(Actor):
 
             if is_io_error(error):
                 read_monitor.current().report_reading("")
-            text = traceback.format_exc()
+            text = traceback.format_exc() if self._script is None else self._script.traceback_of(error)
             # A config that has already trained cannot be the cause.
             proven = self._incarnation.joining or self._incarnation.restores > 0
             cause = of_exception(error, proven=proven)
@@ -315,9 +338,9 @@ class PreloadActor(Actor):
     """Warms up a standby's process."""
 
     @endpoint
-    def warm(self) -> None:
-        """Import the trainer at low priority, so that running ranks are not slowed down."""
-        run_at_low_priority(lambda: import_module("elastic_train.replica.trainer"))
+    def warm(self, module: str) -> None:
+        """Import the trainer's module at low priority, so that running ranks are not slowed down."""
+        run_at_low_priority(lambda: import_module(module))
         # The config's digest needs this table, which takes a tenth of a small trainer's start.
         run_at_low_priority(keys)
 

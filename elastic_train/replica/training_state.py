@@ -16,6 +16,7 @@ from torch import nn
 
 from elastic_train.data.loader import ElasticDataLoader
 from elastic_train.data.position import PositionTable
+from elastic_train.diloco.model_tensors import OtherState
 from elastic_train.diloco.revision import LiveConfig, Revision
 from elastic_train.tensors.shards import StateMismatch, load_optimizer, local, raw_bytes
 
@@ -45,6 +46,7 @@ class TrainingState:
     live: LiveConfig
     is_loaded: bool = True
     """Whether the parameters are those of the run. A joiner's are not, until it has healed."""
+    other: OtherState | None = None
 
     def export_counters(self) -> dict[str, Any]:
         """Return the state other than tensors, as JSON values.

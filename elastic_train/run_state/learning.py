@@ -9,12 +9,14 @@ import math
 import zlib
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, fields, replace
+from pathlib import PurePath
 from typing import Any, NamedTuple, Self
 
 from elastic_train.config import RunConfig
 from elastic_train.config.mixture import source_names, training_sources
 from elastic_train.config.model.parameter_count import total
 from elastic_train.config.model.schema import model_title, shape_of
+from elastic_train.config.script import reads_own_dataset
 from elastic_train.config.validation_checks import names_held_out_data
 from elastic_train.events import Record
 from elastic_train.run_state.outer_steps import MAX_POINTS, RECENT, OuterSteps, ends_and_extremes, height
@@ -52,6 +54,9 @@ class Subject:
     @classmethod
     def of_config(cls, config: RunConfig) -> Self:
         """Describe a run that begins at step 0."""
+        if script := config.job.script:
+            data = "" if reads_own_dataset(config) else _training_data(config)
+            return cls(model=PurePath(script[0]).name, data=data)
         validation = config.validation
         held_out = f"{100 * validation.holdout:g} % of the documents" if validation.enable else ""
         if names_held_out_data(config):

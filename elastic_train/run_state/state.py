@@ -44,6 +44,12 @@ from elastic_train.run_state.sync_times import LostSteps, SyncTimes
 from elastic_train.run_state.timeline import ABSENT, ADDED, DRAIN, Progress, Stretch, Timeline, in_buckets
 
 
+def script_facts(event: Record) -> dict[str, int | None]:
+    """Return the fields of script_joined in which all replicas must agree."""
+    names = ("parameters", "trained_parameters", "samples", "batch_size", "accumulate")
+    return {name: event.get(name) for name in names}
+
+
 class RunState:
     """The state of a run after the events and metrics records applied so far.
 
@@ -83,6 +89,13 @@ class RunState:
         """Whether the last event only repeated an event of another rank or replica."""
         self.tokens_before: int | None = 0
         """Tokens in the model before the run was resumed; None if unknown."""
+        self.unit = "tokens"
+        """What all counts of tokens count."""
+        self.has_script = False
+        self.script: dict[str, int | None] = {}
+        """What the first script_joined has said of model, data and batch."""
+        self.first_to_join: int | None = None
+        """The replica that has said it."""
         self.tokens_planned: int | None = None
         """Tokens of all replicas from step 0 to the last if none fails; None if unknown."""
         self.started_t: float | None = None
@@ -315,6 +328,7 @@ class RunState:
         self.steps = event.get("steps")
         self.procs_per_replica = event.get("procs_per_replica", 1)
         self.goes_back = event.get("goes_back", False)
+        self.unit, self.has_script = event.get("unit", self.unit), "script" in event
         self.tokens_planned = event.get("tokens")
         self.tokens_before = event.get("tokens_before", 0)
         # Older logs lack the field. Its value follows from the plan, unless the run was resumed.
@@ -326,6 +340,14 @@ class RunState:
         self.learning.subject = Subject.of(event)
         for replica in range(event["replicas"]):
             self._ensure_slot(replica)
+
+    def _on_script_joined(self, t: float, event: Record) -> None:
+        if self.script:
+            return
+        self.script, self.first_to_join = script_facts(event), event["replica"]
+        self.learning.subject = replace(self.learning.subject, parameters=event.get("parameters"))
+        self.tokens_planned = event["tokens"]
+        self.changes.plan(self.steps or 0, event["tokens"], event["step_tokens"])
 
     def _on_run_resumed(self, t: float, event: Record) -> None:
         self.learning.resume_from(LearningHistory.of(event))

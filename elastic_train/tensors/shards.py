@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
+from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
 Tensors = dict[str, torch.Tensor]
@@ -22,6 +23,13 @@ class StateMismatch(ValueError):
 def local(tensor: torch.Tensor) -> torch.Tensor:
     """This rank's part of ``tensor``: a view that shares its memory."""
     return tensor.to_local() if isinstance(tensor, DTensor) else tensor
+
+
+def reshard(part: torch.nn.Module) -> None:
+    """Drop the parameters that a pass without gradients left gathered. The next pass would use these stale copies."""
+    for module in part.modules():
+        if isinstance(module, FSDPModule):
+            module.reshard()
 
 
 def host_copy(tensor: torch.Tensor) -> torch.Tensor:
@@ -72,7 +80,8 @@ def load_optimizer(optimizer: torch.optim.Optimizer, source: Sequence[dict[str, 
     """Load the result of a peer's :func:`export_optimizer`. A parameter whose entry is None keeps its state.
 
     State tensors of a parameter's shape become tensors of its kind (device, sharding); others, such as a step
-    counter, are cloned as they are. Moments that the optimizer has already are overwritten in place.
+    counter or Adafactor's sums of rows, are cloned as they are. Moments that the optimizer has already are overwritten
+    in place.
 
     Raises:
         StateMismatch: the number of parameters or a shape differs; nothing was loaded.
@@ -101,6 +110,8 @@ def load_optimizer(optimizer: torch.optim.Optimizer, source: Sequence[dict[str, 
                 )
                 state[key] = existing if fits else torch.empty_like(parameter, dtype=value.dtype)
                 copies.append((local(state[key]), value))
+            elif value.numel() < parameter.numel() and not isinstance(parameter, DTensor):
+                state[key] = value.to(parameter.device, copy=True)
             else:
                 raise StateMismatch(f"optimizer state {key} has shape {tuple(value.shape)}, not {tuple(shape)}")
         states.append((parameter, state))

@@ -36,6 +36,9 @@ class RankDataLoader(ElasticDataLoader):
     class Config(ElasticDataLoader.Config):
         """As that of the loader."""
 
+        def build(self, **settings: Any) -> RankDataLoader:
+            return RankDataLoader(self, **settings)
+
     def state_dict(self) -> dict[str, Any]:
         return {self._name: super().state_dict()}
 

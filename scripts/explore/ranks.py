@@ -17,8 +17,7 @@ from elastic_train.replica.fault_injection import FaultPlan
 from elastic_train.replica.health.heartbeat import Heartbeat
 from elastic_train.replica.incarnation import Incarnation, TrainEnd
 from elastic_train.replica.loop import TrainingLoop
-from elastic_train.replica.rank_context import RankContext
-from elastic_train.replica.sync_events import SyncEvents
+from elastic_train.replica.rank_services import RankServices
 from elastic_train.replica.trainer_actor import PreparedRank, TrainerActor
 from scripts.explore.kernel import KERNEL
 from scripts.explore.stand_ins.actors import ActorProcess, this_process
@@ -28,6 +27,7 @@ from scripts.explore.stand_ins.model import Batches, Trainer
 from scripts.explore.threads import sleep
 
 _HOST = torch.device("cpu")
+_NO_METRICS: Any = None
 
 
 class Observer(Protocol):
@@ -93,17 +93,12 @@ class Rank(TrainerActor):
         store = connect_store(f"{incarnation.hosts[0]}:{port}", config.comm.init_timeout_seconds)
         DISTRIBUTED.init_process_group(store, self.number, config.orchestrator.procs_per_replica)
         replica_group = ReplicaGroup(config.comm.init_timeout_seconds)
-        context = RankContext(
-            incarnation=incarnation,
-            device=_HOST,
-            live=incarnation.make_live_config(),
-            replica_group=replica_group,
-            heartbeat=heartbeat,
-            sync_events=SyncEvents(events, replica_group),
-            faults=self.faults,
+        services = RankServices(
+            incarnation, self.number, events, _NO_METRICS, heartbeat, self.faults, self.drain_request, builder
         )
+        context = services.make_context(_HOST, replica_group)
         trainer = Trainer(context, observer.batches, observer.step_s, self._on_pass)
-        self.loop = _Loop(self, trainer, builder, events=events, drain_request=self.drain_request)
+        self.loop = _Loop(self, trainer, services)
         self._trainer: Any = SimpleNamespace(loop=self.loop, close=self.loop.close, train_all=trainer.train_all)
 
     def _on_pass(self) -> None:

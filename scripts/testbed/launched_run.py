@@ -34,10 +34,12 @@ class LaunchedRun(MarkedProcess):
         *,
         prefix: Sequence[str] = (),
         console: Path | None = None,
+        arguments: Sequence[str] = (),
     ) -> None:
         """
         Args:
-            config: a path, or a file name in ``configs/``, which runs ``WITHOUT_HOLDOUT`` unless a flag sets one.
+            config: a script to launch with its ``arguments``; or a config,
+                as a path or a file name in ``configs/``, which runs ``WITHOUT_HOLDOUT`` unless a flag sets one.
             flags: further command line arguments, as in ``["--training.steps", "40"]``. A later one overrides.
             prefix: words of a command that runs another one.
             console: the file for its output; None: one beside the folder.
@@ -45,15 +47,10 @@ class LaunchedRun(MarkedProcess):
         self.run_dir = run_dir
         self._event_offset = 0
         self._events: list[Record] = []
-        command = [
-            sys.executable,
-            "-P",
-            "-m",
-            "elastic_train",
-            "run",
-            str(config_path(config)),
-            *("--run_dir", str(run_dir), *(() if Path(config).exists() else WITHOUT_HOLDOUT), *flags),
-        ]
+        options = ("--run_dir", str(run_dir), *(() if Path(config).exists() else WITHOUT_HOLDOUT), *flags)
+        is_script = config.endswith(".py")
+        words = ("launch", *options, config, *arguments) if is_script else ("run", str(config_path(config)), *options)
+        command = [sys.executable, "-P", "-m", "elastic_train", *words]
         super().__init__([*prefix, *command], console or run_dir.parent / f"{run_dir.name}.console")
 
     def wait_for_event(self, name: str, timeout_s: float, where: Callable[[Record], bool] = lambda _: True) -> Record:

@@ -1,7 +1,7 @@
 """Whole runs, started as a person starts them."""
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
@@ -116,6 +116,7 @@ def launch(
         new_server: bool = False,
         standby: bool = False,
         machine: SimulatedMachine | None = None,
+        arguments: Sequence[str] = (),
     ) -> LaunchedRun:
         prefix = machine.prefix if machine else ()
         if new_server:
@@ -129,6 +130,7 @@ def launch(
             tmp_path / name,
             ["--recovery.standby", str(standby).lower(), *flags],
             prefix=prefix,
+            arguments=arguments,
         )
         runs.append(run)
         if server:

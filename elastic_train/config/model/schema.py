@@ -65,7 +65,7 @@ Converter = Literal[
     "quantize.linear.float8", "quantize.grouped_mm.float8", "quantize.linear.mx", "quantize.grouped_mm.mx",
     "float8", "mx",
 ]  # fmt: skip
-TRANSFORMERS = "transformers"
+TRANSFORMERS, SCRIPTED = "transformers", "script"
 MOST_POSITIONS = 1 << 24
 _TITLES = {"llama3": "Llama 3", "qwen3": "Qwen 3", "deepseek_v3": "DeepSeek V3", "gpt_oss": "gpt-oss"}
 
@@ -74,9 +74,9 @@ _TITLES = {"llama3": "Llama 3", "qwen3": "Qwen 3", "deepseek_v3": "DeepSeek V3",
 class ModelConfig:
     """Model and tokenizer."""
 
-    name: Literal[Family, "transformers"] | Function = "llama3"
+    name: Literal[Family, "transformers", "script"] | Function = "llama3"
     """The family of models. Experimental: "transformers" for any causal language model of that library, or a function
-    that gets vocab_size and returns a torch module."""
+    that gets vocab_size and returns a torch module. With job.script it is "script"."""
 
     flavor: Flavor = "debugmodel"
     """The size within the family: torchtitan's flavors, 20M, 125M and 350M of llama3, and a tiny one of each family.

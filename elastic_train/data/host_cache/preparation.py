@@ -59,6 +59,8 @@ def prepare(data: RunData, progress: Progress) -> None:
     """
     folder = None if data.tokenizer is None else ensure_tokenizer(data.tokenizer)
     for source in data.sources:
+        if source.kind == "script":
+            continue
         if source.kind == "tokens":
             if not source.is_on_store:
                 # They are read in place, so the cache cannot vouch for them.

@@ -212,8 +212,8 @@ def _open_dataset(source: Source, patient: bool) -> _OpenedDataset:
     """Return the dataset, a getter for a record's text, and its file names if it has the column ``file``."""
     datasets.disable_progress_bars()
     match source.kind:
-        case "tokens":
-            raise AssertionError("token files have no documents")
+        case "tokens" | "script":
+            raise AssertionError("token files and a script's dataset have no documents")
         case "stdlib":
             return _OpenedDataset(datasets.Dataset.from_file(str(ensure_corpus().documents)), None, ())
         case "text" | "json" | "csv" | "parquet" | "arrow":

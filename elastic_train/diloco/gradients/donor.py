@@ -20,6 +20,9 @@ from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.tensors.hashes import hash_tensors
 from elastic_train.tensors.shards import export_tensors, local
 
+OTHER = "other"
+"""The section with ``ModelState.other``."""
+
 
 @dataclass
 class _Delivery:
@@ -43,9 +46,21 @@ class PieceDonor:
         self._is_offered = False
         self._copying = runtime.Lock()
         self._deliveries: dict[str, _Delivery] = {}
+        self._other: Snapshot | None = None
 
-    def offer(self, commit: CommitId) -> None:
-        """Declare that the state is that of ``commit``, until ``withdraw``."""
+    def offer(self, commit: CommitId, *, with_other: bool = False) -> None:
+        """Declare that the state is that of ``commit``, until ``withdraw``.
+
+        Args:
+            with_other: a joiner may end its heal at this commit. A script's objects are not for the server's thread,
+                so their state is copied now.
+        """
+        if commit != self._commit:
+            self._other = None
+        if with_other and self._other is None and self._state.other is not None:
+            tensors = self._state.other.export()
+            header = {"outer_step": commit.outer_step, "commit": commit, "whole_hash": hash_tensors(tensors)}
+            self._other = Snapshot(header, {OTHER: tensors})
         with self._changed:
             self._commit, self._is_offered = commit, True
             self._changed.notify_all()
@@ -70,10 +85,13 @@ class PieceDonor:
 
     def make_snapshot(self, outer_step: int, section: str, joiner: str, wait_s: float) -> Snapshot | None:
         """As ``peer_ckpt.server.MakeSnapshot``."""
-        if (piece := Piece.of_section(section)) is None:
+        if (piece := Piece.of_section(section)) is None and section != OTHER:
             return None
         with self._changed:
             self._changed.wait_for(lambda: self._commit.outer_step >= outer_step, wait_s)
+        if piece is None:
+            other = self._other
+            return other if other is not None and other.header["outer_step"] == outer_step else None
         if (snapshot := self._find(outer_step, section, joiner)) is not None:
             return snapshot
         with self._copying:

@@ -247,6 +247,7 @@ class GradientEngine(OuterSync):
         self._end_quorum(is_intact=False)
         self._runner.abandon()
         self._hooks.rewind(self._outer_step)
+        self._offer_state()
 
     def leave(self) -> None:
         if self._quorum is not None:
@@ -505,7 +506,8 @@ class GradientEngine(OuterSync):
         finally:
             heal.cancel()
         if not self._changes_to_diloco(heal.outer_step):
-            return self._adopt(heal.outer_step, heal.finish())
+            # Only now, as the peers wait for a replica that holds their commit.
+            return self._adopt(heal.outer_step, heal.finish()) if heal.load_other_state() else None
         successor, diloco_from = self._build_successor(blank=True), self._schedule.diloco_from
         if (healed := successor.join_from(diloco_from, has_state=kept is not None)) is not None:
             self._successor = successor
@@ -579,7 +581,8 @@ class GradientEngine(OuterSync):
     def _offer_state(self) -> None:
         commit = self._connections.held.commit
         assert commit is not None, "the replica has a state"
-        self._donor.offer(commit)
+        quorum = self._quorum
+        self._donor.offer(commit, with_other=quorum is None or quorum.members != quorum.participants)
 
     def _follow_step(self, heal: PiecewiseHeal, quorum: StandingQuorum) -> None:
         """Take part in one attempt with zeros, and apply its mean to the pieces that have arrived."""

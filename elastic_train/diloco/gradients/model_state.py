@@ -18,7 +18,7 @@ from torch import nn
 
 from elastic_train.device import read_scalars
 from elastic_train.diloco.frozen import FrozenParameters
-from elastic_train.diloco.model_tensors import CARRIED, persistent_buffers
+from elastic_train.diloco.model_tensors import CARRIED, OtherState, persistent_buffers
 from elastic_train.tensors.hashes import combine, hash_tensors
 from elastic_train.tensors.shards import StateMismatch, load_optimizer, load_tensors, local
 
@@ -58,7 +58,10 @@ class ModelState:
         model_parts: Sequence[nn.Module],
         optimizers: Iterable[torch.optim.Optimizer],
         frozen: FrozenParameters | None = None,
+        other: OtherState | None = None,
     ) -> None:
+        self.other = other
+        """It is in no piece either, and in no hash."""
         model = nn.ModuleList(model_parts)
         self.parameters: list[nn.Parameter] = [each for each in model.parameters() if each.requires_grad]
         self.frozen = frozen or FrozenParameters()

@@ -12,6 +12,9 @@ This works because a parameter's step depends only on that parameter, its moment
 gets the same bits as its peers. It needs memory for only one piece and its means, however long the heal takes.
 
 If its frozen parameters are not those of the donors, it fetches theirs after the last piece, in one transfer.
+
+A script's other state, such as its schedule, changes by the script's own code, which the joiner cannot repeat for the
+steps that it follows. So it fetches that last of all, of the commit at which it joins, while its peers wait for it.
 """
 
 from __future__ import annotations
@@ -30,6 +33,7 @@ from elastic_train.diloco.common.connections import Connections
 from elastic_train.diloco.common.peer_endpoint import NO_STATE
 from elastic_train.diloco.common.peers import Peers, Progress, by_slot
 from elastic_train.diloco.frozen import FROZEN, FROZEN_HASH
+from elastic_train.diloco.gradients.donor import OTHER
 from elastic_train.diloco.gradients.hooks import StepHooks
 from elastic_train.diloco.gradients.model_state import PARTS, ModelState, Piece
 from elastic_train.diloco.gradients.step import AveragedStep
@@ -43,10 +47,13 @@ logger = logging.getLogger(__name__)
 
 _BACKLOG_PIECES = 3
 """A piece is given up for a smaller one before its means take more memory than this many of the largest."""
+_POLL_S = 0.2
 BEGIN_S = 1.0
 """How long a joiner holds up a step until a donor has copied the piece."""
 _FROZEN_PIECE = Piece(PARTS, PARTS)
 """Stands for the frozen parameters. No step changes them, so they have no gradients and no outer step."""
+_OTHER_PIECE = Piece(0, 0)
+"""Stands for ``ModelState.other``."""
 
 
 class _MissedStep(NamedTuple):
@@ -79,7 +86,7 @@ class _PieceFetch:
                 on_progress(received, total, donors)
 
         is_frozen = self.piece == _FROZEN_PIECE
-        sections = [FROZEN if is_frozen else self.piece.section]
+        sections = [FROZEN if is_frozen else OTHER if self.piece == _OTHER_PIECE else self.piece.section]
         try:
             fetched = peers.fetch(offer, sections, sections, alive=check_wanted, on_progress=report)
             wanted = offer.state_hash if is_frozen else fetched.snapshot.header["whole_hash"]
@@ -129,6 +136,7 @@ class PiecewiseHeal:
         self._arrived_at = 0.0
         """When the last piece did."""
         self._first_donors: Sequence[int] = ()
+        self._holders: Sequence[Member] = ()
 
     @property
     def outer_step(self) -> int:
@@ -157,6 +165,7 @@ class PiecewiseHeal:
 
     def follow(self, commit: CommitId, holders: Sequence[Member]) -> None:
         """Follow the replicas that have this commit, and ask them for the next piece unless one is on its way."""
+        self._holders = holders
         if commit != self.commit:
             # The pieces lack a mean.
             self.restart(commit)
@@ -264,6 +273,25 @@ class PiecewiseHeal:
             self._fetch.is_cancelled = True
             self._fetch = None
 
+    def load_other_state(self) -> bool:
+        """Fetch and load a script's other state, after all pieces. Return False if no holder of the commit sends it."""
+        if self._state.other is None:
+            return True
+        # The holders may differ in it, so all must come from one.
+        for holder in self._holders:
+            offer = DonorOffer(outer_step=self.outer_step, state_hash=0, donors=(holder,))
+            fetch = self._fetch = _PieceFetch(_OTHER_PIECE, self.commit, offer, self._connections.peers, _unreported)
+            try:
+                while not self._replica_group.all(bool(runtime.wait([fetch.future], _POLL_S).done)):
+                    self._hooks.on_wait()
+            finally:
+                self.cancel()
+            if self._replica_group.all((fetched := fetch.future.result()) is not None):
+                assert fetched is not None
+                self._state.other.load(fetched.snapshot.sections[OTHER])
+                return True
+        return False
+
     def notify_donor(self) -> None:
         """Tell the donor that the state is complete, unless it knows that."""
         assert self._last is not None
@@ -301,3 +329,7 @@ class PiecewiseHeal:
         slot = own_slot(self._connections.settings.slot)
         ordered = sorted(holders, key=lambda holder: (holder.slot <= slot, holder.slot))
         return (ordered[self._failures % len(ordered)],) if self._failures else tuple(ordered[: self._transfers.donors])
+
+
+def _unreported(received: int, total: int, donors: Mapping[int, int]) -> None:
+    """Stands for ``Progress``: the log has seen the transfer end."""

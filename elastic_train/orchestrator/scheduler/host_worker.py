@@ -43,7 +43,7 @@ from elastic_train.process_setup import choose_temporary_folder
 from elastic_train.replica.health.process_watch import ProcessId, ProcessWatch
 from elastic_train.replica.lease import descendants_but_ranks, is_relay, rank_parents
 from elastic_train.replica.log_segments import keep_segments
-from elastic_train.replica.startup.fork_supervisor import ForkSupervisor
+from elastic_train.replica.startup.fork_supervisor import RANK_MODULES, SCRIPT_MODULES, ForkSupervisor
 from elastic_train.replica.startup.warm_start import is_serving, serving_if_slow
 from elastic_train.system_calls import adopt_orphans, end_with, pidfd_open, readable, refused_call
 
@@ -71,6 +71,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--replicas", type=int, default=1, help="number of replicas on this host")
     parser.add_argument("--procs", type=int, default=1, help="processes per replica")
     parser.add_argument("--isolation", type=float, default=60.0, help="seconds without input after which it ends")
+    parser.add_argument("--script", action="store_true", help="the ranks run a script, and not torchtitan")
     parser.add_argument("--tls", action="store_true", help="get a certificate from the controller, and require TLS")
     parser.add_argument("--site_tls", nargs=3, type=Path, help="the site's own certificate, key and authority")
     # A later release may pass more flags. The comparison of the code then tells its controller why this host refuses.
@@ -121,7 +122,8 @@ def _serve(options: argparse.Namespace) -> int:
     # No process on the host may escape the cleanup.
     adopt_orphans()
     port = reserved.number
-    forks = ForkSupervisor({}, accelerators=bool(accelerators.ids))
+    modules = SCRIPT_MODULES if options.script else RANK_MODULES
+    forks = ForkSupervisor({}, accelerators=bool(accelerators.ids), modules=modules)
     worker = os.fork()
     if worker == 0:
         _run_monarch_worker(monarch_address(dial_name, port, tls=options.tls), link)

@@ -39,6 +39,7 @@ def worker_command(config: RunConfig, *connection_arguments: str, position: int 
         *("--replicas", str(config.replicas_per_host)),
         *("--procs", str(orchestrator.procs_per_replica // orchestrator.hosts_per_replica)),
         *("--isolation", str(config.recovery.isolation_timeout_s)),
+        *(["--script"] if config.job.script else []),
         *(["--tls"] if config.has_tls else []),
         *(["--site_tls", *site.paths] if config.has_tls and site is not None else []),
     ]

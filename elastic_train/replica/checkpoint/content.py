@@ -10,6 +10,8 @@ parameter, so that it can be read with any number of ranks and fragments.
 Persistent buffers count as parameters here. They are in the same sections, under their own names. Tied weights have
 both names at the top level, and the first one in the outer state. Random generators are not saved.
 
+A script's tensors begin with ``module.``, and its other state is under ``script_state``.
+
 Frozen parameters are only at the top level. Earlier releases have put them into the outer state too.
 """
 
@@ -60,6 +62,7 @@ Flat = Mapping[str, torch.Tensor]
 
 OPTIMIZER, LR_SCHEDULER, DATALOADER, TRAIN_STATE = "optimizer", "lr_scheduler", "dataloader", "train_state"
 """As in torchtitan, which a script's rank does not import."""
+OTHER_STATE = "script_state"
 OUTER_ANCHOR = "outer_anchor"
 OUTER_MOMENTUM = "outer_momentum"
 
@@ -93,6 +96,8 @@ def copy_full_state(
         entries[OUTER_MOMENTUM] = by_parameter(parts, diloco.fragments, engine.momentum(), copies)
         if _has_own_anchor(parts, diloco):
             entries[OUTER_ANCHOR] = by_parameter(parts, diloco.fragments, engine.anchor(), copies)
+    if state.other is not None:
+        entries[OTHER_STATE] = copies.of(state.other.tensors())
     return {
         **{name: copies.of(value) for name, value in _entries_to_write(parts)},
         OPTIMIZER: copies.of(state.optimizers.state_dict()),
@@ -216,8 +221,6 @@ def load_checkpoint(
     momentum = like_parameters(state.model_parts) if has_outer_state else {}
     entries: dict[str, Any] = {
         **model_entries(state.model_parts),
-        # The live tensors: reading fills them.
-        OPTIMIZER: {k: v for k, v in state.optimizers.state_dict().items() if k.startswith(_MOMENTS)},
         DATALOADER: positions,
     }
     try:
@@ -226,7 +229,11 @@ def load_checkpoint(
         entries[OUTER_MOMENTUM] = {name: tensor for name, tensor in momentum.items() if name in with_momentum}
         for name in momentum.keys() - with_momentum:
             local(momentum[name]).zero_()
-        from_groups = _fit_moments(checkpoint.path, entries[OPTIMIZER], state)
+        if state.other is not None:
+            entries[OTHER_STATE] = _allocate_for_script(checkpoint.path, state, state.other.tensors())
+        # The live tensors: reading fills them.
+        entries[OPTIMIZER] = {k: v for k, v in state.optimizers.state_dict().items() if k.startswith(_MOMENTS)}
+        from_groups = {} if state.other else _fit_moments(checkpoint.path, entries[OPTIMIZER], state)
         positions |= _stored_part(checkpoint.path, state.dataloader.committed)
         fill(entries, tensor_reader(checkpoint.path))
         load_model_entries(state.model_parts, entries)
@@ -236,6 +243,8 @@ def load_checkpoint(
             f"the checkpoint {checkpoint.path} cannot be loaded ({error_summary(error)}): resume with the model, the "
             "optimizer and the training.dataloader.virtual_shards of the run that wrote it, on hosts that all see it"
         ) from error
+    if state.other is not None:
+        state.other.load(entries[OTHER_STATE])
     for key, number in from_groups.items():
         number.fill_(entries[OPTIMIZER][key])
     # Sources that the resume has added come last, and begin at their start.
@@ -261,6 +270,30 @@ def load_anchor(path: Location, model_parts: Sequence[nn.Module]) -> dict[str, t
     for name, values in anchor.items():
         local(tensors[name]).copy_(local(values))
     return anchor
+
+
+def _allocate_for_script(
+    path: Location, state: TrainingState, present: Mapping[str, torch.Tensor]
+) -> dict[str, torch.Tensor]:
+    """Give a script's optimizers the moments that the checkpoint has, and return room for its other state.
+
+    Neither need exist before the first step, so only the checkpoint tells their shapes.
+    """
+    metadata: Mapping[str, Any] = tensor_reader(path).read_metadata().state_dict_metadata
+
+    def stored(section: str) -> dict[str, torch.Tensor]:
+        return {
+            key.removeprefix(f"{section}."): torch.empty(entry.size, dtype=entry.properties.dtype, device="meta")
+            for key, entry in metadata.items()
+            if key.startswith(f"{section}.")
+        }
+
+    state.optimizers.allocate(stored(OPTIMIZER))
+    sharded = {name: tensor for name, tensor in present.items() if isinstance(tensor, DTensor)}
+    return {
+        name: torch.empty_like(sharded[name]) if name in sharded else torch.empty_like(like, device="cpu")
+        for name, like in stored(OTHER_STATE).items()
+    }
 
 
 def _fit_moments(path: Location, moments: dict[str, Any], state: TrainingState) -> dict[str, torch.Tensor]:

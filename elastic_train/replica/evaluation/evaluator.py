@@ -1,6 +1,6 @@
 """The held-out loss of the shared model: one replica evaluates the anchor for all.
 
-torchtitan's validator runs the passes. A replica evaluates after a commit if it is its turn (``turns``), and
+The trainer runs the passes. A replica evaluates after a commit if it is its turn (``turns``), and
 shortens its next interval by the time spent, so that its peers need not wait. The controller asks for the first and the
 last evaluation, and for those that were lost (``orchestrator.evaluations``). These cost no inner step.
 """
@@ -9,39 +9,41 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import replace
-from typing import TYPE_CHECKING, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
-from torch.distributed.fsdp import FSDPModule
 
 from elastic_train import runtime
-from elastic_train.data.mixing import names_of
-from elastic_train.data.shards.opening import holdout_of
 from elastic_train.diloco.engine import OuterSync, Sync
-from elastic_train.diloco.int_record import float_bits, float_of
 from elastic_train.diloco.model_tensors import trained_tensors
 from elastic_train.replica.compilation.cache import compiles
 from elastic_train.replica.drain_request import DrainRequest
-from elastic_train.replica.evaluation.batches import EvaluationAborted, HeldOutData
+from elastic_train.replica.evaluation.batches import EvaluationAborted
 from elastic_train.replica.evaluation.turns import evaluating_slot, is_due
 from elastic_train.replica.health.heartbeat import Phase, PhaseTimeouts
 from elastic_train.replica.rank_context import RankContext
 from elastic_train.tensors.shards import local
-
-if TYPE_CHECKING:
-    from torchtitan.components.validate import Validator
 
 _TIMEOUT_FRACTION = 0.8
 """An evaluation aborts after this fraction of its phase's timeout, before it counts as a hang."""
 _DRAINING = "the replica is draining"
 
 
-class _MeanLoss(NamedTuple):
+class MeanLoss(NamedTuple):
     """The mean loss over some held-out tokens."""
 
     loss: float
-    tokens: int
+    tokens: int | None
+    """None: a script has not said."""
+    sources: Sequence[dict[str, Any]] = ()
+    """Of a mixture, as the event ``validated`` has them."""
+
+
+Measure = Callable[[int, Callable[[], str]], MeanLoss | None]
+"""Evaluates the parameters, given their step and a function that says why it must stop. None: there is no data.
+
+All ranks call it together, and all may raise ``EvaluationAborted``.
+"""
 
 
 class Evaluator:
@@ -51,41 +53,24 @@ class Evaluator:
         self,
         context: RankContext,
         model_parts: Sequence[torch.nn.Module],
-        validator: Validator,
+        measure: Measure,
         drain_request: DrainRequest,
         *,
-        counts_data: bool,
         has_trained: Callable[[], bool],
     ) -> None:
         """
         Args:
-            counts_data: false on all but one of the ranks that read the same batches.
             has_trained: whether the rank has made an inner step. Until then an evaluation gets that step's timeout.
         """
         self._context = context
         self._model_parts = model_parts
-        self._validator = validator
+        self._measure = measure
         self._drain_request = drain_request
-        self._counts_data = counts_data
         self._has_trained = has_trained
         self._deadline = 0.0
         self._made_up_step = 0
         self._has_run = False
         self._interrupts_training = False
-        microbatch_size = validator.parallelism.pipeline_parallel_microbatch_size
-        microbatches = validator.local_batch_size // microbatch_size if validator.parallel_dims.pp_enabled else 1
-        loader, seq_len = validator.dl_config, context.config.training.seq_len
-        sources = [source for source in loader.sources if not loader.held_out or holdout_of(source, seq_len).share]
-        self._data = [
-            HeldOutData(
-                replace(loader, sources=(source,)),
-                context.replica_group,
-                self._abort_reason,
-                microbatches=microbatches,
-            )
-            for source in sources
-        ]
-        self._names = names_of(context.config, sources) if len(loader.sources) > 1 else []
 
     def evaluate_if_due(self, engine: OuterSync, sync: Sync, step_s: float) -> None:
         """Evaluate if it is this replica's turn. The trainer must have applied the commit.
@@ -138,9 +123,6 @@ class Evaluator:
 
     def _evaluate(self, outer_step: int, weights: AbstractContextManager[None]) -> None:
         """Log the held-out loss of the parameters that ``weights`` puts in place, or why there is none."""
-        if not self._data:
-            # No source could spare anything, as a note has said. Of a stream the controller could not know that.
-            return
         context = self._context
         began, step = runtime.monotonic(), context.schedule.start(outer_step)
         # A pass without gradients has kernels of its own.
@@ -151,15 +133,14 @@ class Evaluator:
         try:
             with context.heartbeat.during(phase), weights:
                 context.faults.fire_due("evaluate", step)
-                total, by_source = self._validate(step)
+                result = self._measure(step, self._abort_reason)
         except EvaluationAborted as reason:
             if str(reason) != _DRAINING:
                 context.sync_events.note(f"step {step} was not evaluated: {reason}")
         else:
-            sources = [{"name": name, **result._asdict()} for name, result in by_source.items()]
-            context.sync_events.on_validated(
-                outer_step, step, total.loss, total.tokens, runtime.monotonic() - began, sources
-            )
+            if result is not None:
+                seconds = runtime.monotonic() - began
+                context.sync_events.on_validated(outer_step, step, result.loss, result.tokens, seconds, result.sources)
 
     def _abort_reason(self) -> str:
         if self._drain_request.is_requested and self._interrupts_training:
@@ -169,45 +150,6 @@ class Evaluator:
         if runtime.monotonic() > self._deadline:
             return "it takes longer than recovery.evaluate_hang_timeout_s allows; lower validation.steps"
         return ""
-
-    def _validate(self, step: int) -> tuple[_MeanLoss, dict[str, _MeanLoss]]:
-        """Return the loss over all held-out tokens, and for a mixture also by source.
-
-        Raises:
-            EvaluationAborted: on all ranks.
-        """
-        metrics = self._validator.metrics_processor
-        with metrics.measure_separately():
-            if not self._names:
-                return self._validate_source(self._data[0], step), {}
-            metrics.validates_one_source = True
-            results = [self._validate_source(data, step) for data in self._data]
-            metrics.validates_one_source = False
-            tokens = sum(result.tokens for result in results)
-            mean = sum(result.loss * result.tokens for result in results) / tokens
-            by_source = dict(zip(self._names, results, strict=True))
-            losses = {f"source_held_out_loss/{name}": result.loss for name, result in by_source.items()}
-            metrics.log_validation(mean, step, losses)
-        return _MeanLoss(mean, tokens), by_source
-
-    def _validate_source(self, data: HeldOutData, step: int) -> _MeanLoss:
-        validator = self._validator
-        validator.dl_config = data
-        try:
-            validator.validate(self._model_parts, step)
-        finally:
-            for part in self._model_parts:
-                part.train()
-                _reshard(part)
-        has_loss = not validator.parallel_dims.pp_enabled or validator.pp_has_last_stage
-        loss_bits = float_bits(validator.metrics_processor.validation_loss)
-        by_rank = self._context.replica_group.gather(
-            [int(has_loss), loss_bits, data.tokens if self._counts_data else 0]
-        )
-        return _MeanLoss(
-            loss=next(float_of(bits) for is_valid, bits, _ in by_rank if is_valid),
-            tokens=sum(tokens for _, _, tokens in by_rank),
-        )
 
     @contextmanager
     def _swap_in_anchor(self, engine: OuterSync) -> Iterator[None]:
@@ -222,10 +164,3 @@ class Evaluator:
         finally:
             for shard, backup in zip(shards, backups, strict=True):
                 shard.copy_(backup)
-
-
-def _reshard(part: torch.nn.Module) -> None:
-    """Drop the parameters that a pass without gradients left gathered. The next pass would use these stale copies."""
-    for module in part.modules():
-        if isinstance(module, FSDPModule):
-            module.reshard()

@@ -43,6 +43,11 @@ def pack(packages: Collection[str]) -> bytes:
         # A large library may be installed as a link to its checkout.
         libraries = packages_distributions()
         files = {name: file for name, file in files.items() if name.partition("/")[0] not in libraries}
+    return pack_files(files)
+
+
+def pack_files(files: dict[str, Path]) -> bytes:
+    """As ``pack``, for files by their names in the archive."""
     if _size(files) > MAX_BYTES:
         owners = ", ".join(sorted({name.partition("/")[0] for name in files}))
         raise ConfigError(f"your modules ({owners}) have more than {MAX_BYTES >> 20} MiB: install them on all hosts")
@@ -73,17 +78,18 @@ def _sources(package: str) -> Iterator[tuple[str, Path]]:
             yield f"{path}.py", file
         elif name.rpartition(".")[0] not in files:
             # Some of its modules may be imported only later, inside a function.
-            yield from ((f"{path}/{part.relative_to(file.parent)}", part) for part in _package_files(file.parent))
+            yield from ((f"{path}/{part.relative_to(file.parent)}", part) for part in package_files(file.parent))
         else:
             yield f"{path}/__init__.py", file
 
 
-def _package_files(folder: Path) -> Iterator[Path]:
+def package_files(folder: Path) -> Iterator[Path]:
+    """Yield the modules of a package, and of the packages in it."""
     for entry in folder.iterdir():
         if entry.suffix == ".py" and entry.is_file():
             yield entry
         elif entry.name.isidentifier() and not entry.is_symlink() and (entry / "__init__.py").is_file():
-            yield from _package_files(entry)
+            yield from package_files(entry)
 
 
 def _is_installed(file: Path) -> bool:

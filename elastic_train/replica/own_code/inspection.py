@@ -9,6 +9,7 @@ import dataclasses
 import logging
 import os
 import sys
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from elastic_train.config import ConfigError, EnvironmentProblem, Loaded, RunConfig
@@ -17,6 +18,7 @@ from elastic_train.config.keys import setting_text
 from elastic_train.config.model.schema import is_wrapped
 from elastic_train.helper_process import Helper
 from elastic_train.replica.own_code.functions import functions_of
+from elastic_train.replica.script.sources import pack_script
 
 logger = logging.getLogger(__name__)
 
@@ -46,6 +48,9 @@ def inspected(loaded: Loaded, *, resumes: bool = False, code: bytes = b"") -> Lo
         ConfigError: a function is missing or breaks its contract, or the config does not fit the model.
     """
     config = loaded.config
+    if config.job.script:
+        # It may need GPUs and hours for its model, so only the replicas run it.
+        return dataclasses.replace(loaded, code=code or pack_script(Path(config.job.script[0])))
     is_known = not is_wrapped(config.model) or (resumes and config.model.n_parameters is not None)
     if is_known and not functions_of(config):
         return loaded

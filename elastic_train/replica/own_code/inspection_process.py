@@ -40,7 +40,8 @@ from elastic_train.replica.own_code.inspection import Findings
 from elastic_train.replica.own_code.optimizer_numbers import carry_numbers
 from elastic_train.replica.weights.hf_folder import first_of, growth_notes, unused_tensors, with_unused_path
 from elastic_train.replica.wrapped import from_transformers
-from elastic_train.replica.wrapped.modules import empty_module, layer_list, logits_of, new_module, seeded_on_host
+from elastic_train.replica.wrapped.layers import layer_list
+from elastic_train.replica.wrapped.modules import empty_module, logits_of, new_module, seeded_on_host
 from elastic_train.replica.wrapped.roles import refusal_of_text
 from elastic_train.tensors.shards import StateMismatch, export_optimizer, export_tensors, load_optimizer, load_tensors
 
@@ -205,7 +206,7 @@ def _sizes(module: nn.Module, model: ModelConfig) -> dict[str, Any]:
     embeddings = (part.weight for part in module.modules() if isinstance(part, nn.Embedding))
     widest = max([*embeddings] or parameters.values(), key=torch.numel)
     return {
-        "n_layers": max(1, len([*layer_list(module, model).children()])),
+        "n_layers": max(1, len([*layer_list(module, prefers_trained=model.name == TRANSFORMERS).children()])),
         "dim": widest.shape[-1],
         "vocab_size": model.vocab_size,
         "tie_embeddings": len(parameters) < len([*module.named_parameters(remove_duplicate=False)]),

@@ -10,6 +10,8 @@ Their keys are ``carried/<place>/<name>``. The place of a number that was a tens
 
 from __future__ import annotations
 
+from collections.abc import Collection
+from functools import wraps
 from types import MethodType
 from typing import Any
 
@@ -20,16 +22,21 @@ from elastic_train.tensors.shards import local
 
 IN_GROUP = f"{CARRIED}group/"
 
-_OF_THE_SCHEDULE = ("lr", "initial_lr")
 _TYPES = {bool: torch.bool, int: torch.int64, float: torch.float64}
 
 
-def carry_numbers(optimizer: torch.optim.Optimizer) -> None:
-    """Wrap the ``step`` of a new optimizer. Settings that no step changes are left out, so a resume may change them."""
-    step = optimizer.step
-    attributes = _Place("attribute", vars(optimizer))
-    groups = [_Place("group", group) for group in optimizer.param_groups]
+def carry_numbers(optimizer: torch.optim.Optimizer, scheduled: Collection[str] = ("lr",)) -> None:
+    """Wrap the ``step`` of a new optimizer. Settings that no step changes are left out, so a resume may change them.
 
+    Args:
+        scheduled: the settings that a schedule changes between the steps.
+    """
+    step, left_out = optimizer.step, (*scheduled, "initial_lr")
+    attributes = _Place("attribute", vars(optimizer), left_out)
+    groups = [_Place("group", group, left_out) for group in optimizer.param_groups]
+
+    # A schedule has marked the function, and warns if it is replaced.
+    @wraps(step)
     def carrying_step(_: object, *inputs: Any, **options: Any) -> Any:
         stepped = [group for group in groups if any(p.grad is not None for p in group.values["params"])]
         parameters = [parameter for group in stepped for parameter in group.values["params"]]
@@ -58,8 +65,9 @@ def carry_numbers(optimizer: torch.optim.Optimizer) -> None:
 class _Place:
     """A group, or the optimizer's attributes."""
 
-    def __init__(self, name: str, values: dict[str, Any]) -> None:
+    def __init__(self, name: str, values: dict[str, Any], left_out: Collection[str]) -> None:
         self._name = name
+        self._left_out = left_out
         self.values = values
         self._first = _as_tensors(name, self._numbers())
 
@@ -83,7 +91,7 @@ class _Place:
         return {
             name: value
             for name, value in self.values.items()
-            if name not in _OF_THE_SCHEDULE
+            if name not in self._left_out
             and (value.dim() == 0 if isinstance(value, torch.Tensor) else type(value) in _TYPES)
             # Such a flag tends to say that other attributes have been made, which a new optimizer lacks.
             and not (self._name == "attribute" and isinstance(value, bool))

@@ -27,8 +27,8 @@ logger = logging.getLogger(__name__)
 
 _TRIES = 3
 _GONE_S = 10.0
-RANK_MODULES = (
-    "elastic_train.replica.trainer",
+_TITAN_TRAINER, _SCRIPT_TRAINER = "elastic_train.replica.trainer", "elastic_train.replica.script.thread"
+_OF_EVERY_RANK = (
     "elastic_train.replica.orphan",
     "elastic_train.replica.compilation.cache",
     "elastic_train.replica.health.exception_causes",
@@ -36,11 +36,21 @@ RANK_MODULES = (
     "elastic_train.replica.health.stacks",
     "elastic_train.exchange.store",
 )
-"""Modules that every rank needs. None may import Monarch, whose threads would be missing in a fork."""
+RANK_MODULES = (_TITAN_TRAINER, *_OF_EVERY_RANK)
+"""Modules that a rank needs. None may import Monarch, whose threads would be missing in a fork."""
+SCRIPT_MODULES = (_SCRIPT_TRAINER, *_OF_EVERY_RANK, "elastic_train.api.script", "torch._dynamo")
+"""Those of a script's rank. The first optimizer of a process imports the last, which takes seconds."""
+
+
+def trainer_module(config: RunConfig) -> str:
+    """Return the module of what trains a run's ranks."""
+    return _SCRIPT_TRAINER if config.job.script else _TITAN_TRAINER
 
 
 def rank_modules(config: RunConfig) -> tuple[str, ...]:
     """Return the modules that a run's ranks need, so that a restart imports little."""
+    if config.job.script:
+        return SCRIPT_MODULES
     return (*RANK_MODULES, *(["transformers.modeling_utils"] if config.model.name == TRANSFORMERS else []))
 
 

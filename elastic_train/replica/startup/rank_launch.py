@@ -90,9 +90,9 @@ class Procs:
         """Send a drain request to the first process, which must be rank 0."""
         await self.drain_actor(0).leave.call_one(within_s)
 
-    async def warm(self) -> None:
-        """Import whatever the trainer needs and the processes lack. They stay responsive meanwhile."""
-        await result(self.mesh.spawn("warmer", PreloadActor).warm.call())
+    async def warm(self, module: str) -> None:
+        """Import whatever the trainer's ``module`` needs and the processes lack. They stay responsive meanwhile."""
+        await result(self.mesh.spawn("warmer", PreloadActor).warm.call(module))
 
     async def ping(self, timeout_s: float) -> bool:
         """Return whether all processes reply within ``timeout_s``. Stopped and dead ones do not."""
@@ -150,12 +150,14 @@ class StandbyLost(Exception):
 class Standby:
     """At most one set of standby processes: started on request, killed when it becomes unusable."""
 
-    def __init__(self, *, silence_s: float, start_s: float) -> None:
+    def __init__(self, *, silence_s: float, start_s: float, module: str) -> None:
         """
         Args:
             silence_s: timeout for a reply; four times as long while it warms up.
             start_s: how long it may take to get ready.
+            module: that of the trainer, which it imports.
         """
+        self._module = module
         self._silence_s = silence_s
         self._start_s = start_s
         self._procs: Procs | None = None
@@ -237,7 +239,7 @@ class Standby:
         timeout_s = self._silence_s * _WARMING_TIMEOUT_FACTOR
         await _run_within(timeout_s, procs.wait_until_started(), "its processes do not start")
         on_started(procs)
-        importing = asyncio.ensure_future(_run_within(self._start_s, procs.warm(), "it does not get ready"))
+        importing = asyncio.ensure_future(_run_within(self._start_s, procs.warm(self._module), "it does not get ready"))
         losing = asyncio.ensure_future(self._wait_until_lost(procs, timeout_s))
         try:
             await asyncio.wait({importing, losing}, return_when=asyncio.FIRST_COMPLETED)

@@ -21,12 +21,12 @@ from torchtitan.models.gpt_oss.moe import GptOssGroupedExperts
 
 from elastic_train.config import OptimizerConfig
 from elastic_train.config.section import is_function
-from elastic_train.diloco.model_tensors import canonical_fqn
+from elastic_train.diloco.model_tensors import MODULE, canonical_fqn
 from elastic_train.replica.own_code.functions import import_function
 from elastic_train.replica.own_code.optimizer_numbers import carry_numbers
 from elastic_train.replica.titan.muon import Muon
 from elastic_train.replica.titan.rounding import RoundingAdam
-from elastic_train.replica.wrapped.model import PREFIX, WrappedModel
+from elastic_train.replica.wrapped.model import WrappedModel
 from elastic_train.replica.wrapped.roles import Role, roles_of
 from elastic_train.tensors.whole_matrices import Fusion
 
@@ -134,7 +134,7 @@ def _group(parameters: Parameters) -> dict[str, Any]:
 def _roles(config: InnerOptimizers.Config, part: nn.Module, parameters: Parameters) -> dict[str, Role]:
     """Return the parameters' roles. Those of a built-in model are known by their names."""
     if isinstance(part, WrappedModel) and not config.roles_by_place:
-        return {PREFIX + name: role for name, role in roles_of(part.config.settings, config.seq_len).items()}
+        return {MODULE + name: role for name, role in roles_of(part.config.settings, config.seq_len).items()}
     layers = part.layers_prefix if isinstance(part, WrappedModel) else "layers."
     embeddings = {id(module.weight) for module in part.modules() if isinstance(module, nn.Embedding)}
 

@@ -37,10 +37,10 @@ from elastic_train.config.model.hf_config import (
     model_type_of,
     with_prediction_layers,
 )
-from elastic_train.config.model.schema import TRANSFORMERS, hf_entries, is_wrapped, model_in, shape_of
+from elastic_train.config.model.schema import SCRIPTED, TRANSFORMERS, hf_entries, is_wrapped, model_in, shape_of
 from elastic_train.data.run_data import data_of
 from elastic_train.data.tokenization.tokenizer import FOLDER, export_tokenizer
-from elastic_train.diloco.model_tensors import synced_tensors
+from elastic_train.diloco.model_tensors import MODULE, synced_tensors
 from elastic_train.replica.checkpoint.content import OUTER_ANCHOR, fill, has_section
 from elastic_train.replica.checkpoint.manifest_file import CorruptCheckpoint
 from elastic_train.replica.checkpoint.storage import Checkpoint, check, checkpoint_path, step_folders, valid_checkpoints
@@ -59,7 +59,6 @@ from elastic_train.replica.weights.hf_folder import (
 from elastic_train.replica.weights.hf_settings import write_json, write_settings
 from elastic_train.replica.weights.translation import BALANCE, Translation
 from elastic_train.replica.wrapped import from_transformers
-from elastic_train.replica.wrapped.model import PREFIX
 from elastic_train.replica.wrapped.modules import empty_module
 from elastic_train.run_state.lineage import stored_settings
 from elastic_train.storage.store_path import Location, StorePath, location
@@ -94,16 +93,16 @@ def export(run_dir: Location, out: Path, *, step: int | None = None, dtype: str 
     if out.exists() and (not out.is_dir() or any(out.iterdir())):
         raise EnvironmentProblem(f"output folder {out} is not empty: choose a new one")
     checkpoint, skip_reasons = find_model(run_dir, step)
-    if not (run_dir / FOLDER).is_dir():
+    settings, has_tokenizer = model_in(checkpoint.info.origin), (run_dir / FOLDER).is_dir()
+    if not (has_tokenizer or settings.name == SCRIPTED):
         raise EnvironmentProblem(f"{run_dir / FOLDER} is missing: put the run's tokenizer there")
-    settings = model_in(checkpoint.info.origin)
     write = _write_wrapped if is_wrapped(settings) else _write_family
     with _staged(out) as folder, _on_disk(run_dir / FOLDER) as tokenizer_files:
         written = write(checkpoint, settings, None if dtype is None else TORCH_DTYPE_MAP[dtype], folder)
         name = str(written.dtype).removeprefix("torch.")
-        if written.config is None:
+        if written.config is None and has_tokenizer:
             export_tokenizer(tokenizer_files, folder)
-        else:
+        elif written.config is not None:
             data = data_of(checkpoint.path)
             is_chat = data is not None and any(source.is_chat for source in data.training)
             # transformers renamed torch_dtype in version 5, but still reads it.
@@ -137,10 +136,10 @@ def _write_wrapped(checkpoint: Checkpoint, settings: ModelConfig, dtype: torch.d
     reader = tensor_reader(checkpoint.path)
     entries: Mapping[str, Any] = reader.read_metadata().state_dict_metadata
     # The anchor is the shared model. Frozen parameters have none.
-    prefixes = (PREFIX, f"{OUTER_ANCHOR}.{PREFIX}")
+    prefixes = (MODULE, f"{OUTER_ANCHOR}.{MODULE}")
     keys = {key.removeprefix(prefix): key for prefix in prefixes for key in entries if key.startswith(prefix)}
     stored = {name: entries[key] for name, key in keys.items()}
-    anchors = [entries[key] for key in keys.values() if not key.startswith(PREFIX)]
+    anchors = [entries[key] for key in keys.values() if not key.startswith(MODULE)]
     dtype = dtype or max(anchors or stored.values(), key=lambda entry: entry.size.numel()).properties.dtype
     module = empty_module(settings) if settings.name == TRANSFORMERS else None
     # The balance of experts is a buffer, and its steps are too small for 16 bits.

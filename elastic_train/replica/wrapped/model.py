@@ -39,11 +39,9 @@ from elastic_train.replica.wrapped.from_transformers import (
     pretrained_model,
     separates_documents,
 )
-from elastic_train.replica.wrapped.modules import empty_module, layer_list, logits_of, new_module, seeded_on_host
+from elastic_train.replica.wrapped.layers import layer_list
+from elastic_train.replica.wrapped.modules import empty_module, logits_of, new_module, seeded_on_host
 from elastic_train.tensors.shards import local
-
-PREFIX = "module."
-"""Of the module's own names in a checkpoint. Without it they could collide with the checkpoint's sections."""
 
 
 def wrapped_spec(model: ModelConfig, *, seed: int | None, roles_by_place: bool = False) -> ModelSpec:
@@ -88,7 +86,8 @@ class WrappedModel(BaseModel):
         for parameter in self.module.parameters():
             parameter.data = parameter.data.to(torch.get_default_dtype())
         # In a list, or it would be a second child.
-        self._layer_list = [layer_list(self.module, config.settings, by_size=config.roles_by_place)]
+        prefers_trained = config.settings.name == TRANSFORMERS and not config.roles_by_place
+        self._layer_list = [layer_list(self.module, prefers_trained=prefers_trained)]
         path = next((path for path, part in self.named_modules() if part is self._layer_list[0]), "")
         self.layers_prefix = f"{path}."
         """Begins the names of the layers' parameters."""

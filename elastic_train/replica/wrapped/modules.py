@@ -1,9 +1,8 @@
-"""Builds the torch module of a wrapped model, with weights or without, and finds its layers."""
+"""Builds the torch module of a wrapped model, with weights or without."""
 
 from __future__ import annotations
 
 import inspect
-from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, cast
@@ -89,32 +88,3 @@ def logits_of(
             f"return logits of shape {shape}"
         )
     return logits
-
-
-def layer_list(module: nn.Module, model: ModelConfig, *, by_size: bool = False) -> nn.Module:
-    """Return the container of the model's layers; an empty one if it has none.
-
-    That is the largest whose members can be called, and share no parameter with another part of the model. In a model
-    of transformers the text model's comes before that of a vision encoder, which may be larger, unless ``by_size``.
-    """
-    uses = _uses(module)
-
-    def holds_layers(container: nn.Module) -> bool:
-        members = list(container.children())
-        return (
-            isinstance(container, nn.ModuleList | nn.Sequential | nn.ModuleDict)
-            and len(members) == len(container)
-            and all(type(member).forward is not nn.Module.forward for member in members)
-            and all(uses[key] == count for member in members for key, count in _uses(member).items())
-        )
-
-    def size(container: nn.Module) -> tuple[bool, int]:
-        parameters = [*container.parameters()]
-        is_for_text = model.name == TRANSFORMERS and not by_size and any(one.requires_grad for one in parameters)
-        return is_for_text, sum(parameter.numel() for parameter in parameters)
-
-    return max((nn.ModuleList(), *filter(holds_layers, module.modules())), key=size)
-
-
-def _uses(module: nn.Module) -> Counter[int]:
-    return Counter(id(parameter) for _, parameter in module.named_parameters(remove_duplicate=False))

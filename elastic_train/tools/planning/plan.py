@@ -64,6 +64,10 @@ def plan_lines(config: RunConfig, requests: Sequence[Request], *, on_cpu: bool =
         on_cpu: the run is for this machine's processors, so accelerators and links do not matter.
     """
     share = share_of(config)
+    jobs = [line for request in requests for line in ("", f"{request.title}:", "", *request.text.splitlines())]
+    if script := config.job.script:
+        title = f"{script[0]}, whose memory and traffic only a run can tell; nothing was started"
+        return [title, "", *_layout(config, share), *jobs]
     has_choice = config.diloco.traits.is_modelled and config.orchestrator.replicas > 1 and not on_cpu
     return [
         _model(config),
@@ -78,7 +82,7 @@ def plan_lines(config: RunConfig, requests: Sequence[Request], *, on_cpu: bool =
         *(line for phase in phases_of(config) for line in _traffic(phase, share, on_cpu)),
         *_uploads(config),
         *(("", *choice_lines(config)) if has_choice else ()),
-        *(line for request in requests for line in ("", f"{request.title}:", "", *request.text.splitlines())),
+        *jobs,
     ]
 
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
-from torchtitan.components.dataloader import BaseDataLoader
+from torch.distributed.checkpoint.stateful import Stateful
 from torchtitan.components.loss import IGNORE_INDEX
 
 from elastic_train.config import EnvironmentProblem
@@ -80,7 +80,7 @@ def test_batches_have_the_form_that_torchtitan_expects(dataset: list[str]) -> No
     loader = make_loader(seq_len=4, batch=3)
     inputs, labels = next(iter(loader))
 
-    assert isinstance(loader, BaseDataLoader)
+    assert isinstance(loader, Stateful)
     assert inputs.keys() == {"input", "positions"}
     assert inputs["input"][0].tolist() == [BOS, FIRST, FIRST, FIRST]
     assert inputs["positions"][0].tolist() == [0, 1, 2, 3]

@@ -68,7 +68,7 @@ class Rank(TrainingState):
 
 
 @contextlib.contextmanager
-def rank(folder: Path, seed: int, width: int = 8) -> Iterator[Any]:
+def rank(seed: int, width: int = 8) -> Iterator[Any]:
     torch.manual_seed(seed)
     parts = [nn.Embedding(256, width), nn.Linear(width, 256)]
     optimizers: OptimizersContainer = OptimizersContainer.Config(
@@ -76,9 +76,7 @@ def rank(folder: Path, seed: int, width: int = 8) -> Iterator[Any]:
         param_groups=[ParamGroupConfig(pattern=".*", optimizer_name="AdamW", optimizer_kwargs={"lr": 0.01})],
     ).build(model_parts=parts)
     schedulers = LRSchedulersContainer.Config(warmup_steps=20).build(optimizers=optimizers, training_steps=40)
-    text = folder / "data.txt"
-    text.write_text("\n\n".join(f"document {number} says {number * number}" for number in range(200)))
-    loader = ElasticDataLoader.Config(dataset=str(text), virtual_shards=SHARDS).build(
+    loader = ElasticDataLoader.Config(virtual_shards=SHARDS).build(
         dp_world_size=1, dp_rank=0, tokenizer=CharTokenizer(has_bos=False, has_eos=False), seq_len=5, local_batch_size=2
     )
     hooks = SyncHooks(
@@ -97,15 +95,15 @@ def rank(folder: Path, seed: int, width: int = 8) -> Iterator[Any]:
 
 
 @pytest.fixture
-def donor(tmp_path: Path) -> Iterator[Any]:
-    with rank(tmp_path, seed=0) as state:
+def donor() -> Iterator[Any]:
+    with rank(seed=0) as state:
         state.train(2)
         yield state
 
 
 @pytest.fixture
-def joiner(tmp_path: Path) -> Iterator[Any]:
-    with rank(tmp_path, seed=1) as state:
+def joiner() -> Iterator[Any]:
+    with rank(seed=1) as state:
         yield state
 
 
@@ -186,7 +184,7 @@ def test_hash_changes_with_every_part_of_the_state(donor: Any, change: str) -> N
 
 
 def test_a_state_of_another_model_is_refused(donor: Any, tmp_path: Path) -> None:
-    with rank(tmp_path, seed=1, width=4) as other:
+    with rank(seed=1, width=4) as other:
         before = other.export()
 
         with pytest.raises(StateMismatch, match=r"0\.weight has shape \(256, 8\), not \(256, 4\)"):

@@ -19,6 +19,9 @@ from elastic_train.replica.training_state import TrainingState, load_moments, mo
 from elastic_train.run_state.job_record import earlier_checkpoint_folders
 from elastic_train.storage.store_path import location
 
+_OTHER = "other/"
+"""Begins the names of a script's other state, which travels with the moments."""
+
 
 class LoopAdapter:
     """Implements ``diloco.engine.LoopHooks`` for one rank."""
@@ -82,10 +85,15 @@ class ElasticAdapter(LoopAdapter):
         return is_added and self._state.dataloader.owners.has_data(incarnation.slot)
 
     def moments(self) -> Mapping[str, torch.Tensor]:
-        return moments(self._state.optimizers)
+        other = {} if self._state.other is None else self._state.other.export()
+        return moments(self._state.optimizers) | {_OTHER + name: tensor for name, tensor in other.items()}
 
     def load_state(self, snapshot: Snapshot) -> None:
-        load_moments(self._state.optimizers, snapshot.sections["inner"])
+        inner = dict(snapshot.sections["inner"])
+        other = {name.removeprefix(_OTHER): inner.pop(name) for name in list(inner) if name.startswith(_OTHER)}
+        load_moments(self._state.optimizers, inner)
+        if self._state.other is not None:
+            self._state.other.load(other)
         self._state.load_counters(snapshot.header["extra"])
 
     def load_positions(self, snapshot: Snapshot, *, included: bool) -> None:

@@ -115,7 +115,7 @@ class ElasticBuilder(EngineBuilder):
         build_diloco = partial(_build_diloco, context, state, hooks, connections, None)
         return GradientEngine(
             connections,
-            state=ModelState(state.model_parts, state.optimizers, connections.frozen),
+            state=ModelState(state.model_parts, state.optimizers, connections.frozen, state.other),
             hooks=step_hooks,
             layout_digest=layout_digest(map(layout_of, split(state.model_parts, schedule.fragments))),
             losses=() if restored is None else restored.recent.losses(),

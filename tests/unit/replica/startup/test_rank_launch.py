@@ -53,7 +53,7 @@ class Bench:
     """A standby that is made of fake processes."""
 
     def __init__(self, *, silence_s: float = LONG_S, start_s: float = LONG_S, stopped: bool = False) -> None:
-        self.standby = Standby(silence_s=silence_s, start_s=start_s)
+        self.standby = Standby(silence_s=silence_s, start_s=start_s, module="json")
         self.procs = FakeProcs(stopped=stopped)
         self.started: list[Any] = []
         self.making: asyncio.Task[bool] | None = None
@@ -107,7 +107,7 @@ def test_standby_warms_up_and_hands_over_its_processes() -> None:
 
 def test_absent_standby_has_nothing_to_take_or_wait_for() -> None:
     async def scenario() -> None:
-        standby = Standby(silence_s=LONG_S, start_s=LONG_S)
+        standby = Standby(silence_s=LONG_S, start_s=LONG_S, module="json")
         assert await standby.take() is None
         assert await standby.wait_until_gone() is False
         await standby.end()

@@ -28,7 +28,8 @@ def step(state, seed):
     for parameter in parameters_of(state):
         parameter.grad = torch.randn(parameter.shape, generator=generator)
     state.optimizers.step()
-    state.lr_schedulers.step()
+    if state.lr_schedulers is not None:
+        state.lr_schedulers.step()
     state.counters.step += 1
 
 

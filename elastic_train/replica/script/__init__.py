@@ -1,0 +1,12 @@
+"""A user's own training loop on a rank (``elastic-train launch``). ``api.script`` has what the script calls.
+
+- ``sources``: finds the script's files, and runs them on a host
+- ``thread``: runs the script beside the rank's actor, and passes its output on
+- ``trainer``: connects the script to the training loop
+- ``step``: what a step does around the script's passes
+- ``model``: the tensors of its model that the replicas keep equal
+- ``optimizers``: its optimizers' moments and learning rates
+- ``state``: its other state, as tensors
+
+Nothing here imports torchtitan, so the script may use any version of that, or none.
+"""

@@ -1,0 +1,242 @@
+"""What a step does around a script's passes: it weighs, clips and applies their gradients.
+
+A script's gradients are those of its losses, which DDP and FSDP average over the ranks. A step divides their sum by
+the sum of the weights.
+
+With averaged gradients the replicas must stay equal in what a pass changes besides: the buffers, and the learning rate
+that the script sets. Both travel as the step's tallies. That also tells a joiner the rate of each step that it follows
+before its own script runs.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import islice
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import nn
+from torch.distributed.tensor import DTensor
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+from elastic_train.config import ConfigError
+from elastic_train.data.own_dataset import seed_generators
+from elastic_train.diloco.gradients.hooks import Clipping, PassResult
+from elastic_train.replica.script.model import SharedModel
+from elastic_train.replica.script.optimizers import ScriptOptimizers, as_tallies, mean_settings
+from elastic_train.replica.steps import StepResult
+from elastic_train.tensors.shards import reshard
+
+if TYPE_CHECKING:
+    from elastic_train.data.loader import Batch
+
+_OTHER_RATES = (
+    "warning: the replicas' scripts set different learning rates, so the run takes a mean: compute the rate from "
+    "run.step_number, and not from a count of batches, and pass a schedule in join's state"
+)
+
+
+class ScriptStep:
+    """Implements ``StepParts``. It is also the part of the script's state that is the run's own."""
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizers: Sequence[torch.optim.Optimizer],
+        state: Mapping[str, Any],
+        *,
+        batch_size: int,
+        accumulate: int,
+        clip: float | None,
+        samples: int,
+        gather_int: Callable[[int], list[int]],
+    ) -> None:
+        """
+        Args:
+            samples: the length of the script's dataset.
+            gather_int: returns a number of each of the replica's ranks.
+        """
+        self.model = SharedModel(model)
+        self.optimizers = ScriptOptimizers(optimizers, self.model)
+        self.passes, self.divisible_rows = accumulate, batch_size
+        self._ranks = len(gather_int(0))
+        self.clipping = Clipping(clip or math.inf, self._ranks)
+        self.on_step: Callable[[float, float], None] = lambda loss, grad_norm: None
+        """Gets the loss and the gradient norm of each step for which ``is_logged`` holds."""
+        self.is_logged: Callable[[], bool] = lambda: False
+        self.note: Callable[[str], None] = lambda text: None
+        self.samples = samples
+        self._gather_int = gather_int
+        self.optimizers.carry_numbers()
+        self._parameters = [parameter for parameter in self.model.parameters() if parameter.requires_grad]
+        if not self._parameters:
+            raise ConfigError("the model has no parameter with requires_grad = True, so there is nothing to train")
+        self._schedules = [
+            each for each in state.values() if isinstance(each, LRScheduler) and not isinstance(each, ReduceLROnPlateau)
+        ]
+        if not any(hasattr(each, "optimizer") for each in state.values()) and self.optimizers.has_schedule:
+            raise ConfigError(
+                "the optimizer has a schedule that join has not got, so a restarted replica would begin it anew: pass "
+                'state={"schedule": schedule}'
+            )
+        self._steps_told = 0
+        """The step after which the script was last told that the optimizer has stepped."""
+        self._is_alone = False
+        """Whether the replica makes the running step alone."""
+        self._has_stepped = False
+        self._counts = [0] * (1 + 2 * len(self.optimizers.settings()))
+        """The passes since the last ``take_tallies``, and the sum of their settings."""
+        self._changes: Any = self.model.buffer_changes()
+        self._no_changes = self._changes
+        self._own_settings: list[float] | None = None
+        """Of this replica's last pass in the running step."""
+
+    # -- for the script
+
+    def begin_pass(self, step: int) -> None:
+        """Prepare the model and the schedules for a pass of that step."""
+        self.model.write_buffers()
+        # With DiLoCo a replica that is slow or has just joined skips steps. Its schedule must not stay behind for that.
+        if 0 < self._steps_told < step - 1:
+            for schedule in [each for each in self._schedules if each.last_epoch == self._steps_told]:
+                for _ in range(self._steps_told, step - 1):
+                    schedule.step()
+            self._steps_told = step - 1
+
+    def end_pass(self, loss: torch.Tensor, weight: int) -> PassResult:
+        """Take what a pass has left.
+
+        Raises:
+            ConfigError: it has left no gradient.
+        """
+        if weight and all(parameter.grad is None for parameter in self._parameters):
+            raise ConfigError("the model has no gradients: call loss.backward() before run.step(loss)")
+        if self._is_alone:
+            self.model.read_buffers()
+        else:
+            self._own_settings = self.optimizers.settings()
+            self._counts = [sum(pair) for pair in zip(self._counts, [1, *as_tallies(self._own_settings)], strict=True)]
+            if (changes := self.model.buffer_changes()) is not None:
+                self._changes = changes + self._changes
+        return PassResult(loss.detach().float().reshape(()) / self._ranks, weight)
+
+    def discard_pass(self) -> None:
+        """Undo a pass that belongs to no step."""
+        self._drop_gradients()
+        self.model.write_buffers()
+
+    def tell_step(self, step: int) -> bool:
+        """Return whether the script is to hear of this step. With DiLoCo a fast replica repeats steps."""
+        is_new, self._steps_told = step > self._steps_told, max(step, self._steps_told)
+        return is_new
+
+    def state_dict(self) -> dict[str, Any]:
+        return {
+            "samples": self.samples,
+            "steps_told": self._steps_told,
+            "settings": self.optimizers.settings(),
+            "buffers": {name: getattr(*place) for name, place in self.model.own_buffers.items()},
+        }
+
+    @torch.no_grad()
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        if state["samples"] != self.samples:
+            raise ConfigError(
+                f"the script's dataset has {self.samples:,} samples here, and had {state['samples']:,} in the run so "
+                "far: give every replica and every resume the same data"
+            )
+        self._steps_told = state["steps_told"]
+        self.optimizers.load_settings(state["settings"])
+        for name, (module, key) in self.model.own_buffers.items():
+            setattr(module, key, state["buffers"][name])
+
+    # -- for the training loop
+
+    def read(self, batches: Iterable[Batch]) -> list[list[Batch]]:
+        return [[batch] for batch in islice(batches, self.passes)]
+
+    def begin_step(self, by_pass: Sequence[Sequence[Batch]]) -> torch.Tensor:
+        self._is_alone = True
+        self._drop_gradients()
+        return torch.tensor(self._ranks)
+
+    @torch.no_grad()
+    def finish_step(self, results: Sequence[PassResult]) -> StepResult:
+        self._is_alone, is_logged = False, self.is_logged()
+        weight = sum(self._gather_int(sum(result.labels for result in results)))
+        factor = self._ranks / (weight or self._ranks)
+        gradients = [parameter.grad for parameter in self._parameters if parameter.grad is not None]
+        if gradients and factor != 1:
+            torch._foreach_mul_(gradients, factor)
+        norm = None
+        if is_logged or math.isfinite(self.clipping.max_norm):
+            norm = nn.utils.get_total_norm(gradients)
+            norm = norm.full_tensor() if isinstance(norm, DTensor) else norm
+            if math.isfinite(self.clipping.max_norm):
+                nn.utils.clip_grads_with_norm_(self._parameters, self.clipping.max_norm, norm)
+        self._step_optimizers()
+        self._drop_gradients()
+        loss = torch.stack([result.loss for result in results if result.loss is not None]).sum() * factor * self._ranks
+        if not is_logged or norm is None:
+            return StepResult(loss)
+        self.on_step(float(loss), float(norm))
+        return StepResult(loss, float(norm))
+
+    def divisor(self) -> int:
+        return self._ranks
+
+    def take_tallies(self) -> torch.Tensor:
+        tallies, changes = torch.tensor(self._counts), self._changes
+        self._counts, self._changes = [0] * len(self._counts), self._no_changes
+        return tallies if changes is None else torch.cat([tallies.to(changes.device, non_blocking=True), changes])
+
+    def optimize(self, step: int, tallies: torch.Tensor, *, moves_buffers: bool) -> None:
+        passes, *halves = tallies[: len(self._counts)].tolist()
+        settings, own = mean_settings(halves, passes), self.optimizers.settings()
+        if self._own_settings not in (None, settings):
+            self.note(_OTHER_RATES)
+        self._own_settings = None
+        if moves_buffers:
+            self.model.move_buffers(tallies[len(self._counts) :], passes)
+            self.model.write_buffers()
+        # An optimizer may draw numbers, as to round, and all replicas must get the same.
+        seed_generators("optimizer", step)
+        self.optimizers.load_settings(settings)
+        self._step_optimizers()
+        self.optimizers.load_settings(own)
+
+    def log(self, loss: float, max_loss: float, grad_norm: float) -> None:
+        if self.is_logged():
+            self.on_step(loss, grad_norm)
+
+    def _step_optimizers(self) -> None:
+        self.optimizers.step()
+        if not self._has_stepped:
+            self._has_stepped = True
+            self.optimizers.check_moments()
+
+    def _drop_gradients(self) -> None:
+        for parameter in self._parameters:
+            parameter.grad = None
+
+
+def run_evaluation(model: nn.Module, evaluate: Callable[[], Any]) -> float:
+    """Call a script's function with its model ready for inference, and return the loss.
+
+    Raises:
+        ConfigError: it returns something else.
+    """
+    modes = {module: module.training for module in model.modules()}
+    model.eval()
+    try:
+        with torch.no_grad():
+            loss = evaluate()
+    finally:
+        for module, mode in modes.items():
+            module.training = mode
+        reshard(model)
+    try:
+        return float(loss)
+    except (TypeError, ValueError, RuntimeError):
+        raise ConfigError(f"`evaluate` has returned a {type(loss).__name__}: return the held-out loss") from None

@@ -1,0 +1,233 @@
+"""Builds a rank around the model that its script has made, and gives the training loop what it needs of that."""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
+
+import psutil
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.tensor import DTensor
+from torch.nn.parallel import DistributedDataParallel
+
+from elastic_train import runtime
+from elastic_train.clock import SystemClock
+from elastic_train.config import ConfigError
+from elastic_train.config.derived import global_step_tokens
+from elastic_train.config.script import with_batch
+from elastic_train.data.host_cache.preparation import ensure_tokenizer
+from elastic_train.data.loader import training_loader
+from elastic_train.device import read_scalars
+from elastic_train.diloco.int_record import float_bits, float_of
+from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.replica.drain_request import DrainRequest
+from elastic_train.replica.evaluation.evaluator import Evaluator, MeanLoss
+from elastic_train.replica.loop import TrainingLoop
+from elastic_train.replica.rank_services import RankServices
+from elastic_train.replica.resource_use import ResourceMeter
+from elastic_train.replica.script.state import ScriptState
+from elastic_train.replica.script.step import ScriptStep, run_evaluation
+from elastic_train.replica.steps import StepParts, Steps
+from elastic_train.replica.training_state import StepCounters, TrainingState
+from elastic_train.tensors.shards import local
+
+if TYPE_CHECKING:
+    from torchtitan.components.tokenizer import BaseTokenizer
+
+Evaluate = Callable[[], "float | torch.Tensor"]
+
+
+def join_ranks(services: RankServices) -> ReplicaGroup:
+    """Return the group of the replica's ranks. A script of one rank need not have set up torch.distributed."""
+    timeout_s = services.incarnation.config.comm.init_timeout_seconds
+    if not dist.is_initialized():
+        dist.init_process_group("gloo", timeout=timedelta(seconds=timeout_s))
+    return ReplicaGroup(timeout_s)
+
+
+class ScriptTrainer:
+    """Implements ``ModelTrainer``, and builds the rank's ``loop``."""
+
+    counts_data = True
+
+    def __init__(
+        self,
+        services: RankServices,
+        replica_group: ReplicaGroup,
+        model: nn.Module,
+        step_parts: ScriptStep,
+        state: ScriptState,
+        evaluate: Evaluate | None,
+    ) -> None:
+        """
+        Raises:
+            ConfigError: the script does not fit the run's config.
+        """
+        config = with_batch(services.incarnation.config, step_parts.divisible_rows, step_parts.passes)
+        if any(isinstance(module, DistributedDataParallel) for module in model.modules()):
+            # DDP changes a gradient after autograd has reported it as finished.
+            config = replace(config, diloco=replace(config.diloco, overlap_backward=False))
+        elif replica_group.ranks > 1 and not any(isinstance(p, DTensor) for p in step_parts.model.parameters()):
+            raise ConfigError(
+                f"the {replica_group.ranks} ranks of a replica would each train a model of their own: pass join the "
+                "model as DDP or FSDP wraps it, or launch more replicas with orchestrator.procs_per_replica = 1"
+            )
+        if config.validation.enable and evaluate is None:
+            raise ConfigError("validation.freq asks for evaluations: pass join a function as `evaluate`")
+        self._services = services = services._replace(incarnation=replace(services.incarnation, config=config))
+        self._model = model
+        self._evaluate = evaluate
+        self._is_evaluating = False
+        self._figures: dict[str, list[torch.Tensor]] = defaultdict(list)
+        self._logged_at, self._logged_tokens = runtime.monotonic(), 0
+        self.reading_s = 0.0
+        """Spent on batches since the last logged step."""
+        self.steps: Steps | None = None
+        self.concludes = False
+        """Whether this replica was chosen to run the script's lines after the loop."""
+        self._parts = step_parts
+        self.step_parts: StepParts = step_parts
+        device = local(next(step_parts.model.parameters()).detach()).device
+        self.context = context = services.make_context(device, replica_group)
+        incarnation = context.incarnation
+        loader = training_loader(config, incarnation.data, slot=incarnation.slot, dataset_size=step_parts.samples)
+        self.state = TrainingState(
+            model_parts=[step_parts.model],
+            optimizers=step_parts.optimizers,
+            lr_schedulers=None,
+            dataloader=loader.build(
+                dp_world_size=replica_group.ranks,
+                dp_rank=replica_group.rank,
+                tokenizer=self._open_tokenizer(),
+                seq_len=config.training.seq_len,
+                local_batch_size=config.training.local_batch_size,
+            ),
+            counters=StepCounters(),
+            live=context.live,
+            is_loaded=not incarnation.joining,
+            other=state,
+        )
+        on_device = None if device.type == "cpu" else torch.cuda.mem_get_info
+        self._resources = ResourceMeter(incarnation.run_dir, SystemClock(), on_device)
+        step_parts.on_step, step_parts.is_logged, step_parts.note = self._write_metrics, self._is_logged, self._note
+        self.loop = TrainingLoop(self, services)
+        self._log_joined()
+
+    @property
+    def is_first(self) -> bool:
+        """As ``Run.is_first``."""
+        return self.context.rank == 0 and (self.concludes or self.loop.is_first)
+
+    @property
+    def speaks(self) -> bool:
+        """Whether what the script prints now belongs on the run's console."""
+        return self.is_first or (self._is_evaluating and self.context.rank == 0)
+
+    def samples_after(self, step: int) -> int:
+        """Return the samples that all replicas have trained up to that step, if none fails before the next sync."""
+        live, committed = self.context.live, self.state.dataloader.committed.samples
+        since = step - live.schedule.start(self.loop.applied_outer_step)
+        config = live.first_config if live.config.diloco.keeps_batch_after(step - 1) else live.config
+        return committed + since * global_step_tokens(config) // config.training.seq_len
+
+    def add_figures(self, figures: Mapping[str, torch.Tensor]) -> None:
+        """As ``Run.log``."""
+        for name, value in figures.items():
+            self._figures[name].append(value)
+
+    def load_initial_weights(self) -> None:
+        """Do nothing: the script has made them."""
+
+    def load_frozen_weights(self) -> None:
+        """Likewise."""
+
+    def warm_up(self) -> None:
+        """Do nothing: only the script can run its model."""
+
+    def make_evaluator(self, drain_request: DrainRequest, has_trained: Callable[[], bool]) -> Evaluator | None:
+        if self._evaluate is None or not self.context.config.validation.enable:
+            return None
+        return Evaluator(self.context, self.state.model_parts, self._measure, drain_request, has_trained=has_trained)
+
+    def on_first_step(self) -> None:
+        """Do nothing: the script has chosen the timeouts of its collectives."""
+
+    def _measure(self, step: int, abort_reason: Callable[[], str]) -> MeanLoss:
+        assert self._evaluate is not None
+        self._parts.model.write_buffers()
+        self._is_evaluating = True
+        try:
+            return MeanLoss(self._mean_of_ranks(run_evaluation(self._model, self._evaluate)), tokens=None)
+        finally:
+            self._is_evaluating = False
+
+    def _open_tokenizer(self) -> BaseTokenizer | None:
+        data = self.context.incarnation.data
+        if data is None or data.tokenizer is None:
+            return None
+        from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
+        from torchtitan.components.tokenizer import HuggingFaceTokenizer
+
+        return HuggingFaceTokenizer(tokenizer_path=str(ensure_tokenizer(data.tokenizer)))
+
+    def _log_joined(self) -> None:
+        context, parts = self.context, self._parts
+        if context.rank:
+            return
+        parameters, first_step = list(parts.model.parameters()), context.schedule.first_step
+        to_come = context.live.batches_after(first_step)
+        trained = self.state.dataloader.committed.samples * context.config.training.seq_len
+        self._services.events.emit(
+            "script_joined",
+            parameters=sum(parameter.numel() for parameter in parameters),
+            trained_parameters=sum(parameter.numel() for parameter in parameters if parameter.requires_grad),
+            samples=parts.samples or None,
+            batch_size=parts.divisible_rows,
+            accumulate=parts.passes,
+            step_tokens=to_come[0].step_tokens if to_come else 0,
+            tokens=trained + sum((last - first) * tokens for first, last, tokens in to_come),
+        )
+        if self._evaluate is not None and not context.config.validation.enable:
+            self._note("the script's `evaluate` is never called: give --validation.freq, such as 100")
+
+    def _note(self, text: str) -> None:
+        self.context.sync_events.note_once(text, self.context.schedule.first, text)
+
+    def _is_logged(self) -> bool:
+        step = self.state.counters.step
+        return step in (1, self.context.schedule.steps) or step % self.context.config.metrics.log_freq == 0
+
+    def _mean_of_ranks(self, value: float) -> float:
+        group = self.context.replica_group
+        return sum(map(float_of, group.gather_int(float_bits(value)))) / group.ranks
+
+    def _write_metrics(self, loss: float, grad_norm: float) -> None:
+        """All ranks must call this."""
+        context, loop, now = self.context, self.loop, runtime.monotonic()
+        pace = loop.pace.take(context.replica_group.gather, self.reading_s)
+        loss = self._mean_of_ranks(loss)
+        tps = (loop.tokens_trained - self._logged_tokens) / context.replica_group.ranks / (now - self._logged_at)
+        figures = {name: sum(read_scalars(values)) / len(values) for name, values in self._figures.items()}
+        self._figures.clear()
+        self._logged_at, self._logged_tokens, self.reading_s = now, loop.tokens_trained, 0.0
+        if context.rank:
+            return
+        on_cpu = context.device.type == "cpu"
+        record: dict[str, Any] = {
+            "loss": loss,
+            "grad_norm": grad_norm,
+            "lr": float(next(iter(self.state.optimizers)).param_groups[0]["lr"]),
+            "tps": float(f"{tps:.8g}"),
+        }
+        if context.config.metrics.enable_wandb:
+            record["torchtitan"] = record | figures
+        memory = psutil.Process(os.getpid()).memory_info().rss if on_cpu else torch.cuda.max_memory_reserved()
+        record |= {**pace, "memory_bytes": memory, **self._resources.take()}
+        record |= {"figures": figures} if figures else {}
+        loop.write_metrics({"step": self.state.counters.step, **record})
