@@ -102,7 +102,7 @@ def main():
     parser.add_argument("--workers", type=int, default=0)
     args = parser.parse_args()
 
-    device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", 0))) if torch.cuda.is_available() else None
+    device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0"))) if torch.cuda.is_available() else None
     if device:
         torch.cuda.set_device(device)
     torch.manual_seed(0)
@@ -137,7 +137,7 @@ def main():
         if run.is_first:
             facts = {"epoch": run.epoch, "schedule": schedule.last_epoch, "torchtitan": "torchtitan" in sys.modules}
             torch.save({"tensors": results, **facts, **counts}, args.out)
-            print("saved")
+            print("saved")  # noqa: T201
     if args.wrap:
         dist.destroy_process_group()
 
