@@ -45,7 +45,7 @@ _MODULES = {
     "ConfigError": "config",
     "EnvironmentProblem": "config",
     "Result": "api.result",
-    "Run": "api.script",
+    "ScriptRun": "api.script",
     "RunFailed": "api.result",
     "RunHandle": "api.handle",
     "Trainer": "api.trainer",

@@ -1,6 +1,6 @@
 from elastic_train.api.handle import RunHandle, run, start
 from elastic_train.api.result import ChangeRefused, Result, RunFailed
-from elastic_train.api.script import Run, join
+from elastic_train.api.script import ScriptRun, join
 from elastic_train.api.trainer import Trainer as Trainer
 from elastic_train.config import ConfigError, EnvironmentProblem
 
@@ -9,9 +9,9 @@ __all__ = [
     "ConfigError",
     "EnvironmentProblem",
     "Result",
-    "Run",
     "RunFailed",
     "RunHandle",
+    "ScriptRun",
     "join",
     "run",
     "start",

@@ -43,7 +43,7 @@ def join(
     clip: float | None = None,
     evaluate: Callable[[], float | torch.Tensor] | None = None,
     steps: int | None = None,
-) -> Run:
+) -> ScriptRun:
     """Make a training loop part of the run that ``elastic-train launch`` has started. Experimental.
 
         with elastic_train.join(model, optimizer, state={"schedule": schedule}) as run:
@@ -75,10 +75,11 @@ def join(
         raise ConfigError("join takes a torch.nn.Module, and then its optimizer or a list of them")
     if clip is not None and not clip > 0:
         raise ConfigError(f"clip is {clip}: give a norm above 0, or None")
-    return Run(model, optimizers, dict(state or {}), clip, evaluate, None if steps is None else _count("steps", steps))
+    length = None if steps is None else _count("steps", steps)
+    return ScriptRun(model, optimizers, dict(state or {}), clip, evaluate, length)
 
 
-class Run:
+class ScriptRun:
     """One process's part of a run, as ``join`` returns it."""
 
     def __init__(

@@ -10,7 +10,7 @@ import transformers
 from transformers.trainer_callback import TrainerState
 from transformers.trainer_utils import TrainOutput
 
-from elastic_train.api.script import Run, join
+from elastic_train.api.script import ScriptRun, join
 from elastic_train.config import ConfigError
 
 
@@ -23,10 +23,13 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
 
     control: Any
 
-    def _inner_training_loop(self, *_: Any, resume_from_checkpoint: Any = None, **__: Any) -> TrainOutput:
-        args = self.args
+    def train(self, resume_from_checkpoint: str | bool | None = None, *arguments: Any, **options: Any) -> TrainOutput:
         if resume_from_checkpoint:
             raise ConfigError("resume_from_checkpoint is not supported: give `elastic-train launch` --auto_resume")
+        return super().train(None, *arguments, **options)
+
+    def _inner_training_loop(self, *_: Any, **__: Any) -> TrainOutput:
+        args = self.args
         if self.accelerator.scaler is not None or self.is_deepspeed_enabled or self.is_fsdp_enabled:
             raise ConfigError("elastic_train.Trainer supports neither fp16, deepspeed nor fsdp: use bf16, with DDP")
         # The run adds up the tokens of all ranks and replicas itself.
@@ -68,7 +71,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         self.callback_handler.optimizer, self.callback_handler.lr_scheduler = self.optimizer, self.lr_scheduler
         self.control = self.callback_handler.on_train_begin(self.args, self.state, self.control)
 
-    def _train_on(self, run: Run, model: torch.nn.Module, batches: Any) -> float:
+    def _train_on(self, run: ScriptRun, model: torch.nn.Module, batches: Any) -> float:
         """Train to the end, and return the mean loss of this process's batches."""
         args, callbacks = self.args, self.callback_handler
         # The loss and its weight: in all, and when they were last logged.

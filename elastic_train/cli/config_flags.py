@@ -83,7 +83,10 @@ class KeyCommand(click.Command):
 class ConfigCommand(KeyCommand):
     """A command that loads a config. --help shows the usual ones, --help-all all by section."""
 
-    def __init__(self, name: str, *, params: Sequence[click.Parameter], **settings: Any) -> None:
+    def __init__(
+        self, name: str, *, params: Sequence[click.Parameter], usual_keys: Sequence[str] = USUAL_KEYS, **settings: Any
+    ) -> None:
+        self._usual_keys = usual_keys
         help_all = click.Option(
             ["--help-all"],
             is_flag=True,
@@ -126,7 +129,7 @@ class ConfigCommand(KeyCommand):
         if not ctx.meta.get(_ALL_KEYS):
             by_key = {flag.key.path: flag for flag in FLAGS}
             with formatter.section(f"The usual config keys (--help-all shows all {len(FLAGS)})"):
-                formatter.write_dl(_records([by_key[key] for key in USUAL_KEYS], ctx))
+                formatter.write_dl(_records([by_key[key] for key in self._usual_keys], ctx))
             return
         for section in sections().values():
             records = _records([flag for flag in FLAGS if flag.key.section == section.path], ctx)

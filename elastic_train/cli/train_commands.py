@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import click
 
 from elastic_train.cli import caller
-from elastic_train.cli.config_flags import ConfigCommand, given_flags, length_finder, load
+from elastic_train.cli.config_flags import USUAL_KEYS, ConfigCommand, given_flags, length_finder, load
 from elastic_train.cli.console import VERBOSE_HELP, ignore_write_errors
 from elastic_train.cli.job_work import job_notes, report_finished, work_on_job
 from elastic_train.cli.model_commands import export_final_model
@@ -26,6 +26,7 @@ from elastic_train.config.keys import value_text
 from elastic_train.config.length import FindLength
 from elastic_train.config.live import CHANGING_KEYS, ConfigHistory
 from elastic_train.config.outer_settings import MERGE_ALPHA, OPEN_KEYS
+from elastic_train.config.script import is_of_the_run
 from elastic_train.storage.store_path import Location, StorePath, StoreRefused, is_url
 
 if TYPE_CHECKING:
@@ -104,6 +105,7 @@ def _run(
     cls=ConfigCommand,
     short_help="Train with a script of your own, in place of torchrun.",
     context_settings={"allow_interspersed_args": False},
+    usual_keys=[*(key for key in USUAL_KEYS if is_of_the_run(key)), "validation.freq"],
 )
 @click.argument("script", nargs=-1, required=True, type=click.UNPROCESSED, metavar="SCRIPT [ARGUMENTS]...")
 @click.option("--config", type=CONFIG, help="A TOML file with the run's keys.")

@@ -59,8 +59,7 @@ def for_script(given: Mapping[str, Setting]) -> ScriptSettings:
     }
     if values.get("diloco.averaging") == "updates":
         del usual["diloco.overlap_backward"]
-    kept = (*_OF_THE_RUN, *(_OF_TEXTS if reads_texts else ()))
-    dropped = [key for key in values if key.startswith(_OF_THE_SCRIPT) and not key.startswith(kept)]
+    dropped = [key for key in values if not (is_of_the_run(key) or (reads_texts and key.startswith(_OF_TEXTS)))]
     ignored = [key for key in dropped if not _is_one_of(values[key], keys()[key].default, fixed.get(key))]
     settings = {key: Setting(value, key) for key, value in (usual | fixed).items()}
     settings |= {key: setting for key, setting in given.items() if key not in dropped and key not in fixed}
@@ -71,6 +70,11 @@ def for_script(given: Mapping[str, Setting]) -> ScriptSettings:
         [f"set, but not in force with a script: {', '.join(ignored)}"] * bool(ignored),
         [] if "training.steps" in values else ["a script needs the length of its run: give --training.steps"],
     )
+
+
+def is_of_the_run(key: str) -> bool:
+    """Return whether a key is in force with any script."""
+    return key.startswith(_OF_THE_RUN) or not key.startswith(_OF_THE_SCRIPT)
 
 
 def _is_one_of(value: object, *others: object) -> bool:

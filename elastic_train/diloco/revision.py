@@ -164,6 +164,7 @@ class LiveConfig:
         return self.revision.to_fields() | {
             "inner_step": step,
             "steps": self.schedule.steps,
-            "step_tokens": batches[0].step_tokens,
+            # A script is also resumed after its last step.
+            "step_tokens": batches[0].step_tokens if batches else 0,
             "tokens_to_come": sum((last - first) * step_tokens for first, last, step_tokens in batches),
         }

@@ -23,6 +23,8 @@ def held_out(run_state: RunState) -> str:
 
 def absence(run_state: RunState) -> str:
     """Say why a run has no held-out loss."""
+    if run_state.has_script:
+        return "it comes from join's `evaluate`, every validation.freq steps"
     if not run_state.learning.subject.held_out_data:
         return _HOW_TO_EVALUATE
     return "nothing was evaluated yet" if run_state.ended_t is None else "no evaluation was completed"

@@ -159,7 +159,7 @@ def _path_lines(run_state: RunState) -> list[str]:
     if run_state.checkpoint is None:
         return [*lines, "this run saved no checkpoint of its training"] if run_state.tokens_committed else lines
     lines.append(checkpoint_line(run_state))
-    if folder and run_state.status == "succeeded":
+    if folder and run_state.status == "succeeded" and not run_state.has_script:
         lines.append(f"to use the model: elastic-train export {shlex.join([folder, '--out', f'{folder}/export'])}")
     return lines
 

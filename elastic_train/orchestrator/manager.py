@@ -40,8 +40,8 @@ logger = logging.getLogger(__name__)
 _MERGE_S = 0.2
 _EVENT_WAIT_S = 30.0
 _POLL_S = 0.5
-_CONCLUSIONS = 3
-"""Replicas that may fail after the loop of their script. The script is probably the cause then."""
+_EXCEPTIONS_AFTER_LOOP = 3
+"""Once so many replicas have raised one after the loop of their script, the script is probably the cause."""
 
 _IN_THE_RUN = frozenset({ReplicaState.RUNNING, ReplicaState.DRAINING})
 """States in which a replica may yet train to the end."""
@@ -145,12 +145,15 @@ class OrchestrationManager:
         )
         evaluating = self._run.evaluations.keep_making_up(self._slots, self._merge_all)
         self._background = [asyncio.ensure_future(work) for work in (*merging, *watching, evaluating)]
-        restorer = Restorer(self._run, self._slots, self._merge_all)
         self._slots_ended = asyncio.ensure_future(self._wait_for_slots())
-        ends = [self._slots_ended, *map(asyncio.ensure_future, (self._lighthouse.supervise(), restorer.supervise()))]
+        ends = [self._slots_ended, *map(asyncio.ensure_future, (self._lighthouse.supervise(), self._restore()))]
         self._supervising = list(ends)
         done, _ = await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         return done.pop().result()
+
+    async def _restore(self) -> RunResult:
+        run_result = await Restorer(self._run, self._slots, self._merge_all).supervise()
+        return await self._conclude() if run_result.status == "succeeded" else run_result
 
     async def _wait_for_slots(self) -> RunResult:
         """Wait for the slots to end, and have the last state written.
@@ -183,27 +186,28 @@ class OrchestrationManager:
                         task.cancel()
                         slot.apply(Trigger.PEERS_FINISHED)
                 await self._run.evaluations.evaluate_end(finished)
-                return await self._conclude(finished)
+                return await self._conclude()
             has_lost_writers, finished_at = True, None
             for slot in finished:
                 self._slot_set.track(slot.restart_after_lost_end(), slot)
         if stop is not None:
             if has_lost_writers and await accept_written_end(self._run):
-                return await self._conclude([])
+                return await self._conclude()
             return RunResult(status="failed", cause=stop.cause, reason=stop.reason)
         if slot_end is not None and slot_end.cause is not None:
             return RunResult(status="failed", cause=slot_end.cause, reason=f"no replica is left: {slot_end.reason}")
         return RunResult(status="failed", cause="exception", reason="no replica could write the last state")
 
-    async def _conclude(self, finished: list[ReplicaSlot]) -> RunResult:
+    async def _conclude(self) -> RunResult:
         """Have one replica run the rest of its script, which may change the model. If it fails, ask the next."""
         if not self._run.config.job.script:
             return RunResult(status="succeeded")
-        cause, error = "proc_exit", "no replica was left for it"
-        for slot in finished[:_CONCLUSIONS]:
-            if (failure := await slot.conclude()) is None:
-                return RunResult(status="succeeded")
-            cause, error = failure.cause, failure.error
+        cause, error, exceptions = "proc_exit", "no replica was left for it", 0
+        for slot in self._slots:
+            if slot.finished and exceptions < _EXCEPTIONS_AFTER_LOOP:
+                if (failure := await slot.conclude()) is None:
+                    return RunResult(status="succeeded")
+                cause, error, exceptions = failure.cause, failure.error, exceptions + bool(failure.traceback)
         reason = f"all steps are trained and in the checkpoint, but the script failed after its loop: {error}"
         return RunResult(status="failed", cause=cause, reason=reason)
 

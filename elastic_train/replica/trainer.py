@@ -25,7 +25,7 @@ from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.events import EventWriter
 from elastic_train.replica.drain_request import DrainRequest
 from elastic_train.replica.evaluation.evaluator import Evaluator
-from elastic_train.replica.evaluation.held_out import HeldOutLoss
+from elastic_train.replica.evaluation.held_out import HeldOutPasses
 from elastic_train.replica.fault_injection import FaultPlan
 from elastic_train.replica.health.heartbeat import Heartbeat, Phase
 from elastic_train.replica.incarnation import Incarnation, TrainEnd
@@ -189,7 +189,7 @@ class ElasticTrainer(PaddingTrainer):
     def make_evaluator(self, drain_request: DrainRequest, has_trained: Callable[[], bool]) -> Evaluator | None:
         if not self.context.config.validation.enable:
             return None
-        measure = HeldOutLoss(self.context, self.model_parts, self.validator, counts_data=self.counts_data)
+        measure = HeldOutPasses(self.context, self.model_parts, self.validator, counts_data=self.counts_data)
         return Evaluator(self.context, self.model_parts, measure, drain_request, has_trained=has_trained)
 
     def train_all(self, steps: Steps) -> TrainEnd:

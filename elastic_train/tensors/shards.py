@@ -110,7 +110,7 @@ def load_optimizer(optimizer: torch.optim.Optimizer, source: Sequence[dict[str, 
                 )
                 state[key] = existing if fits else torch.empty_like(parameter, dtype=value.dtype)
                 copies.append((local(state[key]), value))
-            elif value.numel() < parameter.numel() and not isinstance(parameter, DTensor):
+            elif not (isinstance(parameter, DTensor) or isinstance(optimizer, torch.optim.Adam)):
                 state[key] = value.to(parameter.device, copy=True)
             else:
                 raise StateMismatch(f"optimizer state {key} has shape {tuple(value.shape)}, not {tuple(shape)}")

@@ -53,14 +53,14 @@ _SAME_PROCESS_S = 1.0
 """Tolerance for a process's creation time. The log's value comes from a separate reading."""
 
 
-class Arm(ABC):
-    """A training that runs until it is ended."""
+class Training:
+    """A training that runs until it is ended, and appends a line to a file for each step."""
 
     process: MarkedProcess
 
-    def __init__(self, process: MarkedProcess, run_dir: Path) -> None:
+    def __init__(self, process: MarkedProcess, metrics: Path) -> None:
         self.process = process
-        self._run_dir = run_dir
+        self._metrics = metrics
         self._logged: dict[int, Record] = {}
         self._metrics_offset = 0
 
@@ -77,6 +77,25 @@ class Arm(ABC):
             time.sleep(min(left, _SLOW_POLL_S))
         return True
 
+    def logged_steps(self) -> dict[int, Record]:
+        """The earliest line of each step."""
+        while True:
+            records, offset = read_records(self._metrics, self._metrics_offset)
+            if offset == self._metrics_offset:
+                return self._logged
+            self._metrics_offset = offset
+            for record in records:
+                if record["t"] < self._logged.setdefault(record["step"], record)["t"]:
+                    self._logged[record["step"]] = record
+
+
+class Arm(Training, ABC):
+    """The training of one method, which can be killed."""
+
+    def __init__(self, process: MarkedProcess, run_dir: Path) -> None:
+        super().__init__(process, run_dir / "metrics.jsonl")
+        self._run_dir = run_dir
+
     def kill(self, kill: Kill, until: float) -> list[float]:
         """Kill the process and return the Unix time in a list, which is empty if no process appeared in time."""
         while not self.has_ended and time.time() < until:
@@ -88,17 +107,6 @@ class Arm(ABC):
                     return [killed]
             time.sleep(_POLL_S)
         return []
-
-    def logged_steps(self) -> dict[int, Record]:
-        """The earliest line of each step in ``metrics.jsonl``."""
-        while True:
-            records, offset = read_records(self._run_dir / "metrics.jsonl", self._metrics_offset)
-            if offset == self._metrics_offset:
-                return self._logged
-            self._metrics_offset = offset
-            for record in records:
-                if record["t"] < self._logged.setdefault(record["step"], record)["t"]:
-                    self._logged[record["step"]] = record
 
     @abstractmethod
     def evaluations(self) -> list[Record]:

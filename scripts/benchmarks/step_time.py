@@ -15,12 +15,12 @@ import psutil
 from rich.table import Table
 
 from scripts.benchmarks.comparisons import RUN_DIR, arms_option, mean_of, new_folder, ratio, report, timed_target
-from scripts.benchmarks.goodput_methods import ELASTIC, PLAIN_HSDP, TORCHFT_HSDP, Arm, start_arm
+from scripts.benchmarks.goodput_methods import ELASTIC, PLAIN_HSDP, TORCHFT_HSDP, Training, start_arm
 from scripts.testbed.command_line import CONFIG, CONTEXT, FLAGS, JSON, show_table
 
 ARMS = (ELASTIC, PLAIN_HSDP, TORCHFT_HSDP)
 
-_WARM_UP_STEPS = 10
+WARM_UP_STEPS = 10
 _SAME_NORM = 0.01
 _SILENCE_S = 300
 """An arm that does not come to a step within so long has failed."""
@@ -29,15 +29,14 @@ _KEEP_FREED_MEMORY = {
     "MALLOC_MMAP_THRESHOLD_": str(32 << 20),
     "MALLOC_TRIM_THRESHOLD_": str(1 << 30),
 }
-_DEFAULTS = {
-    "metrics.log_freq": 1,
-    # A suspended arm must not count as dead.
+MAY_BE_SUSPENDED = {
     "lighthouse.heartbeat_timeout_ms": 1000 * _SILENCE_S,
     "lighthouse.silence_timeout_s": _SILENCE_S,
     "recovery.silence_timeout_s": _SILENCE_S,
     "recovery.host_timeout_s": 28,
     "recovery.isolation_timeout_s": 3 * _SILENCE_S,
 }
+"""A suspended arm must not count as dead."""
 
 
 class Usage(NamedTuple):
@@ -95,7 +94,7 @@ def step_time(
 
     Exit code 0: measured; 1: an arm failed; 2: wrong use; 130: interrupted.
     """
-    target = timed_target(config, flags, _DEFAULTS, seed=0)
+    target = timed_target(config, flags, {"metrics.log_freq": 1, **MAY_BE_SUSPENDED}, seed=0)
     if target.resolved.metrics.log_freq != 1:
         raise click.UsageError("it needs the time of every step: leave --metrics.log_freq out")
     folder = new_folder(run_dir, "bench_goodput-step")
@@ -110,16 +109,16 @@ def step_time(
             for arm in arms
         }
         failed = [
-            f"{arm}: it did not come to step {_WARM_UP_STEPS}: {training.process.tail(1)}"
+            f"{arm}: it did not come to step {WARM_UP_STEPS}: {training.process.tail(1)}"
             for arm, training in trainings.items()
-            if not _await_step(training, _WARM_UP_STEPS)
+            if not await_step(training, WARM_UP_STEPS)
         ]
         for training in trainings.values():
-            _signal(training, signal.SIGSTOP)
-        norms = {} if failed else {arm: t.logged_steps()[_WARM_UP_STEPS]["grad_norm"] for arm, t in trainings.items()}
+            signal_all(training, signal.SIGSTOP)
+        norms = {} if failed else {arm: t.logged_steps()[WARM_UP_STEPS]["grad_norm"] for arm, t in trainings.items()}
         before = {} if failed else {arm: _read_usage(training) for arm, training in trainings.items()}
         for arm in arms * (0 if failed else rounds):
-            if (step_s := _time_turn(trainings[arm], steps)) is None:
+            if (step_s := time_turn(trainings[arm], steps)) is None:
                 failed.append(f"{arm}: it stopped training: {trainings[arm].process.tail(1)}")
                 break
             seconds[arm].append(step_s)
@@ -127,7 +126,7 @@ def step_time(
         cpu_s = {arm: cpu_of_step(usage, _read_usage(trainings[arm]), ranks) for arm, usage in before.items()}
         failed += [f"{arm}: a replica was restarted" for arm, training in trainings.items() if training.resumed()]
     if norms and max(norms.values()) > (1 + _SAME_NORM) * min(norms.values()):
-        failed.append(f"the arms do not train alike: their gradient norms at step {_WARM_UP_STEPS} are {norms}")
+        failed.append(f"the arms do not train alike: their gradient norms at step {WARM_UP_STEPS} are {norms}")
     figures = {
         **summarize(seconds),
         "cpu_s": cpu_s,
@@ -160,7 +159,7 @@ def cpu_of_step(before: Usage, after: Usage, ranks: int) -> dict[str, float]:
     return {"ranks": round(sum(spent[:ranks]) / steps, 4), "others": round(sum(spent[ranks:]) / steps, 4)}
 
 
-def _read_usage(training: Arm) -> Usage:
+def _read_usage(training: Training) -> Usage:
     cpu_s = {}
     for process in training.process.processes():
         with contextlib.suppress(psutil.NoSuchProcess):
@@ -169,19 +168,19 @@ def _read_usage(training: Arm) -> Usage:
     return Usage(max(training.logged_steps()), cpu_s)
 
 
-def _await_step(training: Arm, step: int) -> bool:
+def await_step(training: Training, step: int) -> bool:
     return training.wait_for(lambda: step in training.logged_steps(), _SILENCE_S)
 
 
-def _train_to(training: Arm, step: int) -> bool:
+def _train_to(training: Training, step: int) -> bool:
     """Let the arm train until it has logged that step, and suspend its processes. Return whether it got there."""
-    _signal(training, signal.SIGCONT)
-    has_arrived = _await_step(training, step)
-    _signal(training, signal.SIGSTOP)
+    signal_all(training, signal.SIGCONT)
+    has_arrived = await_step(training, step)
+    signal_all(training, signal.SIGSTOP)
     return has_arrived
 
 
-def _time_turn(training: Arm, steps: int) -> float | None:
+def time_turn(training: Training, steps: int) -> float | None:
     """Return the mean seconds of the arm's next steps, without the one that was suspended; None if it fails."""
     # The log may lag behind the ranks.
     began, last = time.time(), max(training.logged_steps()) + 1
@@ -193,7 +192,7 @@ def _time_turn(training: Arm, steps: int) -> float | None:
     return None
 
 
-def _signal(training: Arm, number: signal.Signals) -> None:
+def signal_all(training: Training, number: signal.Signals) -> None:
     for process in training.process.processes():
         with contextlib.suppress(psutil.NoSuchProcess):
             process.send_signal(number)

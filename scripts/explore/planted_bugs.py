@@ -122,6 +122,16 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
     "heal_trusts_its_frozen_weights": (
         Change("diloco.frozen.FrozenParameters.match", "return not self or", "return True or"),
     ),
+    # A script.
+    "joiner_keeps_its_script_state": (
+        Change("diloco.gradients.engine.GradientEngine._load_from_peers", "heal.load_other_state()", "True"),
+    ),
+    "snapshot_keeps_no_script_state": (
+        Change("replica.engines.elastic.adapter.ElasticAdapter.load_state", "self._state.other is not None", "False"),
+    ),
+    "no_script_concludes": (
+        Change("orchestrator.manager.OrchestrationManager._conclude", "not self._run.config.job.script", "True"),
+    ),
     # Data positions.
     "overlap_is_thrown_away": (
         Change("config.outer_settings.choose_merge_alpha", "{MERGE_ALPHA: _WITH_OVERLAP}", "{}"),

@@ -13,6 +13,7 @@ import numpy as np
 from elastic_train.data.skips import DataSkip
 from elastic_train.diloco.engine import Sync, SyncKind
 from elastic_train.diloco.revision import LiveConfig, Revision
+from elastic_train.replica.training_state import moments
 from scripts.explore.kernel import KERNEL
 from scripts.explore.ranks import Rank
 from scripts.explore.schedule import Settings
@@ -25,6 +26,7 @@ from scripts.explore.stand_ins.model import (
     Batches,
     Sample,
     frozen_of,
+    heard_of,
     live_rows_of,
     matrices_of,
     rows_of,
@@ -263,6 +265,20 @@ class Promises:
             replica.revision = state, live.revision
             self._check_one_revision(replica)
         return state
+
+    def check_script(self, rank: Rank, steps: int) -> None:
+        """Check that a script's own state is of so many steps, whichever replicas have made them."""
+        assert rank.loop is not None
+        state = rank.loop.state
+        if (heard := heard_of(state)) is None:
+            return
+        is_all = self._settings.gradient_steps == self._settings.steps
+        averaged = steps if is_all else min(steps, self._settings.gradient_steps)
+        # DiLoCo's replicas differ in the steps that they have made. Their moments show those, unless they were reset.
+        expected = np.maximum(next(iter(moments(state.optimizers).values())).numpy(), heard > 0)
+        expected[:HALF], expected[1 : averaged + 1] = 0, 1
+        if len(wrong := (heard != expected).nonzero()[0]):
+            raise Broken("script_state", f"replica {rank} has a script whose state errs in {wrong} after step {steps}")
 
     def on_handed_over(self, rank: Rank) -> None:
         """Check that the shared model has all that a removed replica has trained."""

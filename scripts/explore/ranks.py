@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import operator
+import traceback
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, ClassVar, Protocol
@@ -41,6 +43,11 @@ class Observer(Protocol):
 
     def on_sync(self, rank: Rank, sync: Sync | None) -> None:
         """Check a state before the loop applies it; None: the one that the rank starts with."""
+
+    def on_pass(self, rank: Rank) -> None: ...
+
+    def on_concluded(self, rank: Rank) -> None:
+        """The rank's script has run its lines after the loop."""
 
     def on_state_dropped(self, rank: Rank) -> None: ...
 
@@ -100,8 +107,18 @@ class Rank(TrainerActor):
         trainer = Trainer(context, observer.batches, observer.step_s, self._on_pass)
         self.loop = _Loop(self, trainer, services)
         self._trainer: Any = SimpleNamespace(loop=self.loop, close=self.loop.close, train_all=trainer.train_all)
+        if config.job.script:
+            self._script: Any = SimpleNamespace(
+                call=operator.call, conclude=self._conclude, traceback_of=lambda _: traceback.format_exc()
+            )
+
+    def _conclude(self) -> None:
+        self.observer.on_point(self, "conclude")
+        sleep(self.observer.step_s())
+        self.observer.on_concluded(self)
 
     def _on_pass(self) -> None:
+        self.observer.on_pass(self)
         while self.in_next_pass:
             self.in_next_pass.pop()()
 

@@ -101,7 +101,7 @@ SYNC_POINTS = ("step", "quorum", "reduce", "vote", "voted", "answered", "commit"
 """The product's fault points, and the moments at which a vote is on its way, and at which its answer has come."""
 HEAL_POINTS = ("heal_started", "confirm", "heal_finished")
 """Two events, and the moment at which a state has arrived."""
-POINTS = (*SYNC_POINTS, *HEAL_POINTS, "fenced", "run_changed", "prefetch_started")
+POINTS = (*SYNC_POINTS, *HEAL_POINTS, "fenced", "run_changed", "prefetch_started", "conclude")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -161,6 +161,7 @@ class Settings:
     prepare_groups: bool = False
     standby: bool = False
     has_frozen: bool = False
+    has_script: bool = False
     auto_resume: bool = False
     """Whether the user repeats ``run --auto_resume``, which may be killed while it starts."""
     poison: range = range(0)
@@ -196,6 +197,7 @@ class Settings:
                 procs_per_replica=self.ranks,
                 hosts_per_replica=max(1, self.hosts),
             ),
+            job=replace(config.job, script=("train.py",) * self.has_script),
             model=replace(config.model, n_frozen_parameters=1 if self.has_frozen else None),
             lighthouse=replace(config.lighthouse, host=CONTROLLER_HOST),
             scheduler=replace(config.scheduler, kind="ssh" if self.hosts else "local", cool_down_s=0.5, hosts=hosts),
@@ -215,7 +217,10 @@ class Settings:
                 outer_nesterov=self.outer_momentum > 0,
             ),
             checkpoint=replace(
-                config.checkpoint, enable=self.checkpoint_interval > 0, interval=self.checkpoint_interval or 500
+                config.checkpoint,
+                enable=self.checkpoint_interval > 0,
+                interval=self.checkpoint_interval or 500,
+                last_save_model_only=not self.has_script,
             ),
             recovery=replace(
                 config.recovery,
@@ -264,7 +269,7 @@ def default_merge_alpha() -> float:
 def draw(seed: int) -> Schedule:
     chance = random.Random(seed)
     # By the seed itself, which leaves the other draws of every seed as they are.
-    settings = replace(_draw_settings(chance), has_frozen=seed % 5 == 1)
+    settings = replace(_draw_settings(chance), has_frozen=seed % 5 == 1, has_script=seed % 11 > 7)
     if seed % 7 < 2 and not settings.gradient_steps:
         settings = replace(settings, isotropic_gain=2.0)
     faults = _FaultDrawer(chance, settings).draw()
@@ -281,6 +286,8 @@ def draw(seed: int) -> Schedule:
         faults = [*drawer.draw_move()] if moves else [*earlier, *drawer.draw_requests()]
     if settings.hosts and seed // 6 % 2:
         faults = [replace(fault, names_host=fault.kind is Kind.DRAIN) for fault in faults]
+    if seed % 11 == 10:
+        faults = [*faults, Fault(kind=Kind.KILL, point="conclude")]
     if seed % 40 == 7:
         return _with_poison(seed, settings, chance)
     if seed % 20 in (3, 14):

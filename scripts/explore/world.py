@@ -134,6 +134,8 @@ class Run:
         self._written = 0
         """How many of the events the disk has taken."""
         self.result: RunResult | None = None
+        self.has_script_left = settings.has_script
+        """Whether a script's lines after its loop have yet to run."""
         self.stored_at_stop: _Steps | None = None
         """What the folder had when the last slot stopped, if a replica was paused then. It may write on its release."""
         self.ended = Event()
@@ -278,7 +280,7 @@ class World(logging.Handler):
         checkpoint = None
         if self._runs:
             await_orphans(self._config, self.run.folder.path, self.log, SystemClock(), sleep)
-            if (stored := self._stored()).step == stored.last_step:
+            if (stored := self._stored()).step == stored.last_step and not self.run.has_script_left:
                 return None
             checkpoint = self.run.checkpoint
             with suppress(EnvironmentProblem):
@@ -386,6 +388,12 @@ class World(logging.Handler):
 
     def _check_failed_run(self, run: Run) -> None:
         """Check its cause, and that neither a replica nor a restore could have taken it on."""
+        if "the script failed after its loop" in (run.result.reason or ""):
+            # No restore runs the rest of a script, but a resume does.
+            failed = {event["replica"] for event in run.events if event["event"] == "failure_detected"}
+            if unasked := {slot.slot for slot in run.slots if slot.finished} - failed:
+                self._violate("progress", f"the replicas {unasked} could have run the rest of the script")
+            return
         restores = self._restores()
         self._check_no_survivor(restores, "has failed")
         causes = {event["cause"] for event in run.events if event["event"] == "failure_detected"}
@@ -493,6 +501,21 @@ class World(logging.Handler):
         if self.promises.count > count:
             self._progress_at = KERNEL.now
 
+    def on_pass(self, rank: Rank) -> None:
+        assert rank.loop is not None
+        with self._checking():
+            self.promises.check_script(rank, rank.loop.step - 1)
+
+    def on_concluded(self, rank: Rank) -> None:
+        assert rank.loop is not None
+        self.log(f"{rank} has run the rest of its script")
+        stored = self._stored()
+        if not rank.loop.step == stored.step == stored.last_step:
+            self._violate("script_state", f"replica {rank} has left its loop before the last checkpoint was written")
+        self.run.has_script_left = False
+        with self._checking():
+            self.promises.check_script(rank, rank.loop.step)
+
     def on_state_dropped(self, rank: Rank) -> None:
         with self._checking():
             self.promises.on_state_dropped(self.promises.replica_of(rank))
@@ -566,6 +589,8 @@ class World(logging.Handler):
                 self._check_no_survivor(self._restores() - 1, "has gone back to a checkpoint")
             case "run_finished" if event["status"] == "succeeded" and self._lacks_last_checkpoint():
                 self._violate("reports", "the run has succeeded, and its log does not name the last checkpoint")
+            case "run_finished" if event["status"] == "succeeded" and self.run.has_script_left:
+                self._violate("script_state", "the run has succeeded, and no script has run its lines after the loop")
             case "replica_state" if event["to"] == "STOPPED":
                 self.run.stored_at_stop = self._stored() if self._is_a_replica_paused() else None
             case "replica_retired" if self._has_restarts_left(event["replica"]):

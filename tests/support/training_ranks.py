@@ -4,6 +4,8 @@ The layouts come as JSON on the standard input, ``[[ranks, flags], ...]``. A lin
 and gradient norms of the inner steps, and the loss of an evaluation between them. Ranks that begin with a joiner's
 throw-away step also give the tokens of each expert in it, and fail if an inner step compiles again.
 
+A layout of one rank makes its steps by torchtitan's ``train_step``, and any other by our parts of that.
+
 A layout with the flag ``PLAIN_FLOAT8`` trains with torchtitan's own trainer and its own converter.
 
 Each layout's ranks also check what they would copy for a checkpoint.
@@ -37,12 +39,15 @@ from torchtitan.models.common.moe import MoE
 from torchtitan.trainer import Trainer
 
 from elastic_train.config import RunConfig, load_config
+from elastic_train.diloco.gradients.shares import MicroBatch
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.replica.checkpoint.content import copy_parameters
 from elastic_train.replica.checkpoint.host_copies import HostCopies
 from elastic_train.replica.compilation.compiler_fixes import adapt_compiler
+from elastic_train.replica.steps import Pass
 from elastic_train.replica.titan.padding import PaddingTrainer
 from elastic_train.replica.titan.step_metrics import logging_rank
+from elastic_train.replica.titan.step_parts import TitanStep
 from elastic_train.replica.titan.throw_away_step import throw_away_step
 from elastic_train.replica.titan.translate import translate
 from elastic_train.replica.training_state import load_moments, moments
@@ -106,6 +111,14 @@ def check_checkpoint_copies(trainer: Trainer, config: RunConfig) -> None:
     assert all(holders[name] == 1 for name in entries if re.search(r"qkv_linear\.w[qkv]\.", name)), holders
 
 
+def step_in_parts(trainer: Trainer, config: RunConfig, batches: Iterator[Any]) -> None:
+    dims = trainer.parallel_dims
+    parts = TitanStep(trainer, config, data_ranks=dims.dp_replicate * dims.dp_shard * dims.cp, counts_data=True)
+    by_pass = parts.read(batches)
+    divisor = parts.begin_step(by_pass)
+    parts.finish_step([parts.run_pass(Pass(MicroBatch(0, 0), each, divisor, 0, list)) for each in by_pass])
+
+
 def train(rank: int, ranks: int, flags: Mapping[str, str], store: str, results: Any) -> None:
     """One rank. The one that logs puts what it logged into ``results``."""
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(ranks))
@@ -136,7 +149,10 @@ def train(rank: int, ranks: int, flags: Mapping[str, str], store: str, results: 
     for step in range(1, STEPS + 1):
         trainer.step = step
         with torch.compiler.set_stance("fail_on_recompile") if joins else nullcontext():
-            trainer.train_step(batches)
+            if ranks == 1 or PLAIN_FLOAT8 in flags:
+                trainer.train_step(batches)
+            else:
+                step_in_parts(trainer, config, batches)
         if step == STEPS - 1:
             trainer.validator.validate(trainer.model_parts, step)
             for part in trainer.model_parts:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from torchtitan.components.validate import Validator
 
 
-class HeldOutLoss:
+class HeldOutPasses:
     """Implements ``Measure``."""
 
     def __init__(

@@ -121,7 +121,7 @@ class ScriptTrainer:
 
     @property
     def is_first(self) -> bool:
-        """As ``Run.is_first``."""
+        """As ``ScriptRun.is_first``."""
         return self.context.rank == 0 and (self.concludes or self.loop.is_first)
 
     @property
@@ -137,7 +137,7 @@ class ScriptTrainer:
         return committed + since * global_step_tokens(config) // config.training.seq_len
 
     def add_figures(self, figures: Mapping[str, torch.Tensor]) -> None:
-        """As ``Run.log``."""
+        """As ``ScriptRun.log``."""
         for name, value in figures.items():
             self._figures[name].append(value)
 

@@ -12,13 +12,16 @@ tells what the matrix's mean update was.
 The loss is constant, but for good after a poisoned sample.
 
 A model may also have frozen weights, which an incarnation finds intact or not, by chance.
+
+A script has one more row, in its own state. It notes each step of which it hears: by its number in the first half, and
+with DiLoCo by its training in the second.
 """
 
 from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from copy import copy
 from datetime import timedelta
 from itertools import count, islice
@@ -170,6 +173,22 @@ class _Optimizer:
                 parameter.data.sub_(momentum.mul_(MOMENTUM).add_(parameter.grad))
 
 
+class _ScriptState:
+    """Implements ``OtherState``."""
+
+    def __init__(self) -> None:
+        self.heard = torch.zeros(ROW)
+
+    def tensors(self) -> dict[str, torch.Tensor]:
+        return {"heard": self.heard}
+
+    def export(self) -> dict[str, torch.Tensor]:
+        return {"heard": self.heard.clone()}
+
+    def load(self, tensors: Mapping[str, torch.Tensor]) -> None:
+        self.heard.copy_(tensors["heard"])
+
+
 class Trainer:
     """Implements ``loop.ModelTrainer``, and ``StepParts``."""
 
@@ -189,6 +208,9 @@ class Trainer:
         self._is_alone = False
         """Whether its steps are those of DiLoCo."""
         self._samples: tuple[Sample, ...] = ()
+        self._training: int | None = None
+        """The weight of the last step, if that was DiLoCo's."""
+        self._script = _ScriptState() if config.job.script else None
         self._fsdp = DISTRIBUTED.new_group(backend="gloo", timeout=timedelta(seconds=config.comm.train_timeout_seconds))
         has_frozen, has_matrices = bool(config.model.n_frozen_parameters), config.diloco.isotropic_gain > 0
         self._model = model = _Model(layers_of(config.diloco), has_frozen, has_matrices)
@@ -211,6 +233,7 @@ class Trainer:
             counters=StepCounters(),
             live=context.live,
             is_loaded=not context.incarnation.joining,
+            other=self._script,
         )
 
     def load_initial_weights(self) -> None:
@@ -231,7 +254,9 @@ class Trainer:
 
     def train_all(self, steps: Steps) -> TrainEnd:
         for next_pass in steps:
-            steps.step(None if next_pass is None else self._run_pass(next_pass))
+            has_stepped = steps.step(None if next_pass is None else self._run_pass(next_pass))
+            if has_stepped and self._script is not None:
+                self._script.heard[self._training or self.state.counters.step] += 1
         assert steps.end is not None
         return steps.end
 
@@ -264,7 +289,8 @@ class Trainer:
 
     def finish_step(self, results: object) -> StepResult:
         own = self._weights.weight_of_training(self._samples) if self.context.rank == 0 else 0
-        self._optimizer.step(self._fsdp.start("training", own)()[0])
+        self._training = self._fsdp.start("training", own)()[0]
+        self._optimizer.step(self._training)
         self._is_alone = False
         return StepResult(self._loss())
 
@@ -275,6 +301,7 @@ class Trainer:
         return torch.zeros(0, dtype=torch.int64)
 
     def optimize(self, step: int, tallies: torch.Tensor, *, moves_buffers: bool) -> None:
+        self._training = None
         self._optimizer.step()
 
     def _run_pass(self, next_pass: Pass) -> PassResult:
@@ -321,6 +348,11 @@ def frozen_of(model_parts: Sequence[Any]) -> np.ndarray | None:
     return None if model_parts[0].frozen is None else model_parts[0].frozen.data.numpy()
 
 
+def heard_of(state: TrainingState) -> np.ndarray | None:
+    """Return the live row of a script, if there is one."""
+    return None if state.other is None else state.other.tensors()["heard"].numpy()
+
+
 def copy_full_state(
     state: TrainingState, engine: OuterSync, diloco: DilocoConfig, copies: HostCopies | None
 ) -> dict[str, Any]:
@@ -329,6 +361,7 @@ def copy_full_state(
         "rows": rows_of(engine),
         "matrices": matrices_of(engine),
         "frozen": copy(frozen_of(state.model_parts)),
+        "heard": copy(heard_of(state)),
         "outer_momentum": {name: tensor.numpy().copy() for name, tensor in engine.momentum().items()},
         "moments": {name: copies.of(tensor) for name, tensor in moments(state.optimizers).items()},
         "counters": state.export_counters(),
@@ -348,6 +381,8 @@ def load_checkpoint(
         parameter.data.copy_(torch.from_numpy(values))
     if (frozen := frozen_of(state.model_parts)) is not None:
         frozen[:] = stored["frozen"]
+    if (heard := heard_of(state)) is not None:
+        heard[:] = stored["heard"]
     load_moments(state.optimizers, {name: torch.from_numpy(array) for name, array in stored["moments"].items()})
     state.load_counters(stored["counters"])
     momentum = {name: torch.from_numpy(array) for name, array in stored["outer_momentum"].items()}

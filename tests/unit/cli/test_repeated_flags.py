@@ -41,7 +41,7 @@ def test_every_single_valued_flag_has_a_note_on_two_values(call):
     for name, option in OPTIONS:
         # A pair such as --a/--no-a would have two values without taking one.
         assert not option.secondary_opts
-        if name == "run" or option.is_flag or option.multiple or len(values := two_values(option)) < 2:
+        if name in ("run", "launch") or option.is_flag or option.multiple or len(values := two_values(option)) < 2:
             continue
         code, _, err = call(name, option.opts[0], values[0], option.opts[-1], values[1], "--help")
         assert (code, err) == (0, f"note: {option.opts[0]} is given twice, and the last value counts: {values[1]}\n")

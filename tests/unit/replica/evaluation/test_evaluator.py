@@ -33,7 +33,7 @@ from elastic_train.diloco.engine import Sync, SyncKind
 from elastic_train.diloco.updates.outer_state import flatten, split
 from elastic_train.replica.drain_request import DrainRequest
 from elastic_train.replica.evaluation.evaluator import Evaluator
-from elastic_train.replica.evaluation.held_out import HeldOutLoss
+from elastic_train.replica.evaluation.held_out import HeldOutPasses
 from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.titan.translate import translate
 from elastic_train.replica.training_state import moments
@@ -78,7 +78,7 @@ class Rank(Trainer):
         self.evaluator = Evaluator(
             context,
             self.model_parts,
-            HeldOutLoss(context, self.model_parts, self.validator, counts_data=True),
+            HeldOutPasses(context, self.model_parts, self.validator, counts_data=True),
             DrainRequest(),
             has_trained=lambda: self.has_trained,
         )

@@ -31,7 +31,7 @@ class FakeProcs:
         if self.error:
             raise self.error
 
-    async def warm(self) -> None:
+    async def warm(self, module: str) -> None:
         await self.imported.wait()
 
     @property

@@ -1,0 +1,142 @@
+"""``join`` without ``launch``, and the mistakes that it names there too."""
+
+import subprocess
+import sys
+
+import pytest
+import torch
+from torch import nn
+
+import elastic_train
+from elastic_train import ConfigError
+from tests.support import own_loop
+
+DATA = torch.arange(30.0).view(10, 3)
+
+
+@pytest.mark.parametrize(("accumulate", "workers"), [(1, 0), (3, 1)])
+def test_alone_a_script_trains_as_a_plain_loop(tmp_path, monkeypatch, accumulate, workers):
+    arguments = f"--steps 40 --accumulate {accumulate} --workers {workers}".split()
+    monkeypatch.setattr(sys, "argv", ["train.py", str(tmp_path / "out.pt"), *arguments])
+
+    own_loop.main()
+
+    saved, expected = torch.load(tmp_path / "out.pt"), own_loop.plain_loop(40, accumulate * own_loop.BATCH)
+    if accumulate > 1:
+        # Each pass moves these.
+        expected |= {name: saved["tensors"][name] for name in ("seen", "calls")}
+    torch.testing.assert_close(saved["tensors"], expected, atol=2e-5, rtol=0)
+    assert (saved["steps"], saved["epoch"]) == (40, 40 * accumulate * own_loop.BATCH // own_loop.SAMPLES)
+
+
+@pytest.mark.slow
+def test_under_torchrun_it_does_so_too_and_imports_no_torchtitan(tmp_path):
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
+    script = [own_loop.__file__, str(tmp_path / "out.pt"), "--steps=20", "--wrap=ddp"]
+
+    subprocess.run([*torchrun, "--nproc-per-node=2", *script], check=True, timeout=120)
+
+    saved, expected = torch.load(tmp_path / "out.pt"), own_loop.plain_loop(20, 2 * own_loop.BATCH)
+    # Each rank has its own.
+    expected["seen"] = saved["tensors"]["seen"]
+    torch.testing.assert_close(saved["tensors"], expected, atol=2e-5, rtol=0)
+    assert not saved["torchtitan"]
+
+
+@pytest.fixture
+def model():
+    return nn.Linear(3, 1)
+
+
+@pytest.fixture
+def optimizer(model):
+    return torch.optim.SGD(model.parameters(), lr=0.001)
+
+
+def train(run, model, *, dataset=DATA, backward=True, step=None):
+    seen = []
+    for batch in run.batches(dataset, 2):
+        loss = model(batch).square().mean()
+        if backward:
+            loss.backward()
+        (step or run.step)(loss)
+        seen += batch[:, 0].tolist()
+    return seen
+
+
+def test_without_a_length_it_trains_one_shuffled_epoch_and_evaluates_at_the_end(model, optimizer):
+    modes = []
+
+    def evaluate():
+        modes.append((model.training, torch.is_grad_enabled()))
+        return 1.0
+
+    with elastic_train.join(model, optimizer, evaluate=evaluate) as run:
+        seen = train(run, model)
+
+    assert seen != sorted(seen) == DATA[:, 0].tolist()
+    assert (run.steps, run.step_number, run.epoch, run.is_first) == (5, 5, 1, True)
+    assert (modes, model.training) == ([(False, False)], True)
+
+
+def test_after_the_loop_the_optimizer_is_the_script_s_again(model, optimizer):
+    with elastic_train.join(model, optimizer) as run:
+        train(run, model)
+    model(DATA).sum().backward()
+
+    optimizer.step()
+    optimizer.zero_grad()
+
+    assert model.weight.grad is None
+
+
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return iter(DATA)
+
+
+def twice(run):
+    return lambda loss: [run.step(loss), run.step(loss)]
+
+
+MISTAKES = {
+    "run.step(loss) was not called": lambda run, model, _: train(run, model, step=id),
+    "call it once for each batch of run.batches": lambda run, model, _: train(run, model, step=twice(run)),
+    "call loss.backward() before": lambda run, model, _: train(run, model, backward=False),
+    "calls optimizer.step()": lambda run, model, optimizer: train(run, model, step=lambda _: optimizer.step()),
+    "a tensor of one number": lambda run, model, _: train(run, model, step=lambda loss: run.step(loss.item())),
+    "weight is 0.5": lambda run, model, _: train(run, model, step=lambda loss: run.step(loss, 0.5)),
+    "remove the loop over epochs": lambda run, model, _: [train(run, model) for _ in range(2)],
+    "samples of a Stream": lambda run, model, _: train(run, model, dataset=Stream()),
+    "the `dataset` of a DataLoader": lambda run, model, _: train(run, model, dataset=torch.utils.data.DataLoader(DATA)),
+    "is empty": lambda run, model, _: train(run, model, dataset=[]),
+    "has no dataset": lambda run, model, _: train(run, model, dataset=None),
+    "batch_size is 0": lambda run, *_: next(run.batches(DATA, 0)),
+    "state['best'] is a float": lambda run, model, _: (run.state.update(best=1.0), train(run, model)),
+    "nothing to train": lambda run, model, _: train(run, model.requires_grad_(False)),
+    "has a schedule that join has not got": lambda run, model, optimizer: (
+        torch.optim.lr_scheduler.StepLR(optimizer, 2),
+        train(run, model),
+    ),
+    "2 parameters that the model lacks": lambda run, model, optimizer: (
+        optimizer.add_param_group({"params": nn.Linear(1, 1).parameters()}),
+        train(run, model),
+    ),
+}
+
+
+@pytest.mark.parametrize("message", MISTAKES)
+def test_a_mistake_is_named(model, optimizer, message):
+    with pytest.raises(ConfigError) as raised, elastic_train.join(model, optimizer) as run:
+        MISTAKES[message](run, model, optimizer)
+
+    assert message in str(raised.value)
+
+
+def test_wrong_arguments_of_join_are_named(model, optimizer):
+    with pytest.raises(ConfigError, match="and then its optimizer"):
+        elastic_train.join(optimizer, model)
+    with pytest.raises(ConfigError, match="clip is 0"):
+        elastic_train.join(model, optimizer, clip=0)
+    with pytest.raises(ConfigError, match="has returned a dict"):
+        train(elastic_train.join(model, optimizer, evaluate=dict), model)

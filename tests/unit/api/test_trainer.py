@@ -1,0 +1,75 @@
+"""Our ``Trainer`` against that of transformers, on the same samples in the same order."""
+
+import pytest
+import torch
+import transformers
+
+import elastic_train
+from elastic_train.data.own_dataset import indices_at
+
+SAMPLES = 24
+
+
+def language_model():
+    config = transformers.LlamaConfig(
+        vocab_size=32, hidden_size=16, intermediate_size=32, num_hidden_layers=1, num_attention_heads=2
+    )
+    tokens = torch.randint(32, (SAMPLES, 8))
+    labels = tokens.masked_fill(torch.arange(8) > torch.randint(1, 8, (SAMPLES, 1)), -100)
+    return transformers.LlamaForCausalLM(config), [
+        {"input_ids": row, "labels": label} for row, label in zip(tokens, labels, strict=True)
+    ]
+
+
+class Regression(torch.nn.Linear):
+    """Its loss is a mean, and it takes no count of labels."""
+
+    def forward(self, inputs, labels):
+        return {"loss": (super().forward(inputs)[:, 0] - labels).square().mean()}
+
+
+def regression():
+    return Regression(3, 1), [{"inputs": row, "labels": row.sum()} for row in torch.randn(SAMPLES, 3)]
+
+
+class Steps(transformers.TrainerCallback):
+    def __init__(self):
+        self.ended = []
+
+    def on_step_end(self, args, state, control, **_):
+        self.ended.append(state.global_step)
+
+
+def make_trainer(kind, task, folder, order=range(SAMPLES), **options):
+    torch.manual_seed(0)
+    model, samples = task()
+    settings = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 2, "num_train_epochs": 1}
+    settings |= {"learning_rate": 0.01, "warmup_steps": 2, "weight_decay": 0.1, "max_grad_norm": 0.5}
+    settings |= {"logging_steps": 2, "save_strategy": "no", "use_cpu": True, "train_sampling_strategy": "sequential"}
+    arguments = transformers.TrainingArguments(str(folder), **settings | options)
+    return kind(model, arguments, train_dataset=[samples[index] for index in order], eval_dataset=samples)
+
+
+@pytest.mark.parametrize("task", [language_model, regression])
+def test_it_trains_and_logs_as_transformers_does(tmp_path, task):
+    ours = make_trainer(elastic_train.Trainer, task, tmp_path)
+    theirs = make_trainer(transformers.Trainer, task, tmp_path, indices_at(range(SAMPLES), SAMPLES, 0))
+    ours.add_callback(steps := Steps())
+
+    assert ours.train().global_step == theirs.train().global_step == 6
+
+    torch.testing.assert_close(ours.model.state_dict(), theirs.model.state_dict(), atol=1e-5, rtol=0)
+    own_rates, rates = (
+        [(entry["step"], entry["learning_rate"]) for entry in trainer.state.log_history if "loss" in entry]
+        for trainer in (ours, theirs)
+    )
+    assert own_rates == rates
+    assert steps.ended == [1, 2, 3, 4, 5, 6]
+    assert ours.state.log_history[-1]["eval_loss"] == pytest.approx(theirs.evaluate()["eval_loss"], rel=1e-4)
+
+
+def test_its_own_resume_is_refused(tmp_path):
+    trainer = make_trainer(elastic_train.Trainer, regression, tmp_path)
+
+    with pytest.raises(elastic_train.ConfigError, match="--auto_resume"):
+        trainer.train(resume_from_checkpoint=True)
