@@ -337,6 +337,21 @@ def _sync(figures: Figures) -> str:
     return table(("method", "seconds for a sync", "MB sent by a rank"), rows)
 
 
+def _own_loop(figures: Figures) -> str:
+    lines, step, seconds, weights = (figures["own_loop"][it] for it in ("lines", "step_ratio", "recovery_s", "weights"))
+    spread = "{median:.2f} s at the median and {worst:.2f} s at worst".format_map
+    return _items(
+        f"**The conversion** adds {lines['added']} lines and removes {lines['removed']}, apart from indentation.",
+        f"**A step** takes {step['mean']:.3f} ± {step['error']:.3f} times the "
+        f"{figures['own_loop']['step_s']['torchrun']['mean']:.2f} s that it takes under torchrun.",
+        f"**After a kill** the survivor ends its next step after {spread(seconds['survivor'])}. The killed replica ends "
+        f"its next after {spread(seconds['killed'])}. Of that, {seconds['set_up']:.2f} s are the script's own set-up.",
+        f"**The weights** after {figures['own_loop']['steps']} steps differ by at most {weights['launch']:.1e} from those "
+        f"of one process. Those of two processes under torchrun, without kills, differ by {weights['torchrun']:.1e}. "
+        f"The training has moved them by up to {weights['moved']:.2f}.",
+    )
+
+
 def _device(figures: Figures) -> str:
     diloco, gradients, memory = figures["device"]["diloco"], figures["device"]["gradients"], figures["host_memory"]
     counted = {
@@ -458,6 +473,7 @@ _BLOCKS: Mapping[str, Callable[[Figures], str]] = {
     "simulator": _simulator,
     "overhead": _overhead,
     "sync": _sync,
+    "own_loop": _own_loop,
     "device": _device,
     "scale": _scale,
     "store": _store,

@@ -9,6 +9,7 @@ import torch
 from safetensors.torch import load_file
 
 from elastic_train.events import read_all
+from scripts.testbed.launched_run import ROOT
 from tests.support import own_loop
 from tests.support.event_logs import check_invariants, named
 from tests.support.whole_runs import as_flags, check_samples
@@ -47,7 +48,7 @@ def scale(run, replicas):
 
 def test_kills_and_resizing_leave_the_weights_of_one_process(launch, tmp_path):
     settings = {**PACED, "faults.at": '["0.0@5:kill"]', "validation.freq": 100, "orchestrator.max_replicas": 3}
-    run = start(launch, tmp_path, 300, settings, "--workers", "1", own_server=True)
+    run = start(launch, tmp_path, 300, settings, "--workers", "1", "--wrap", "ddp", own_server=True)
     run.wait_for_event("joined", END_S, lambda event: event["replica"] == 0)
     scale(run, 3)
     scale(run, 1)
@@ -69,6 +70,7 @@ def test_kills_and_resizing_leave_the_weights_of_one_process(launch, tmp_path):
 @pytest.mark.parametrize("wrap", ["fsdp", pytest.param("ddp", marks=pytest.mark.extended)])
 def test_replicas_of_two_ranks_survive_a_kill_and_a_resume(launch, tmp_path, wrap):
     settings = {**PACED, "faults.at": '["0.1@5:kill"]', "orchestrator.procs_per_replica": 2}
+    settings |= {"diloco.overlap_backward": "true"}
     arguments = ("--wrap", wrap, "--accumulate", "2")
     first = start(launch, tmp_path, 150, settings, *arguments)
     first.wait_for_event("joined", END_S)
@@ -102,6 +104,18 @@ def test_diloco_heals_a_script_and_keeps_its_schedule_at_the_run_s_step(launch, 
     exported = load_file(tmp_path / "exported" / "model.safetensors")
     torch.testing.assert_close(exported, {name: saved["tensors"][name] for name in exported}, atol=0, rtol=0)
     assert exported.keys() == saved["tensors"].keys() - {"calls", "average"}
+
+
+@pytest.mark.slow
+def test_the_classifier_of_the_examples_learns_through_a_kill(launch, tmp_path):
+    script = ROOT / "examples" / "own_loop" / "classifier.py"
+    settings = {"training.steps": 300, "validation.freq": 300, "faults.at": '["1.0@50:kill"]'}
+    run = launch(str(script), *as_flags(settings), arguments=(str(tmp_path / "out.pt"),))
+
+    assert "1.running_var" in results(run, tmp_path)
+    assert named(run, "heal_finished", replica=1)
+    assert float(named(run, "script_printed")[-1]["text"].removeprefix("accuracy: ").rstrip("%")) > 90
+    assert len(script.read_text().splitlines()) < 50
 
 
 def write_script(folder: Path, body: str, *, before: str = "", after: str = "") -> str:

@@ -233,7 +233,7 @@ class GradientMean:
                 piece.write(out)
             sizes = [copied.span.stop - copied.span.start for copied in self._stretches[number].by_copies]
             for part in values.split_with_sizes(sizes):
-                next(unwritten).copy_(torch.dot(part, part), non_blocking=True)
+                next(unwritten).copy_(_sum_of_squares(part), non_blocking=True)
             if values is not target:
                 target.copy_(values)
 
@@ -255,6 +255,14 @@ class GradientMean:
             return torch.zeros(numel, dtype=torch.float32, device=self._device)
         values = local(gradient).reshape(-1)[part.span].to(self._device, torch.float32)
         return values if values.numel() == numel else nn.functional.pad(values, (0, numel - values.numel()))
+
+
+def _sum_of_squares(blocks: torch.Tensor) -> torch.Tensor:
+    if not blocks.is_cpu:
+        return torch.dot(blocks, blocks)
+    # There a dot product adds in so few lanes that its fourth digit is wrong, and with it the clipping.
+    norms: torch.Tensor = torch.linalg.vector_norm(blocks.view(-1, BLOCK), dim=1)
+    return norms.square_().sum(dtype=torch.float64)
 
 
 def _shard_count(parameter: torch.Tensor) -> int:

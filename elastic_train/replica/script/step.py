@@ -61,6 +61,13 @@ class ScriptStep:
         self.optimizers = ScriptOptimizers(optimizers, self.model)
         self.passes, self.divisible_rows = accumulate, batch_size
         self._ranks = len(gather_int(0))
+        self.changes_finished_gradients = False
+        """Whether DDP averages a gradient after autograd has reported it as finished."""
+        for module in model.modules():
+            if isinstance(module, nn.parallel.DistributedDataParallel):
+                # On one rank it would only copy all gradients twice. With a static graph it cannot leave that out.
+                module.require_backward_grad_sync = self._ranks > 1 or module.static_graph
+                self.changes_finished_gradients |= module.require_backward_grad_sync
         self.clipping = Clipping(clip or math.inf, self._ranks)
         self.on_step: Callable[[float, float], None] = lambda loss, grad_norm: None
         """Gets the loss and the gradient norm of each step for which ``is_logged`` holds."""

@@ -14,7 +14,6 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.tensor import DTensor
-from torch.nn.parallel import DistributedDataParallel
 
 from elastic_train import runtime
 from elastic_train.clock import SystemClock
@@ -70,8 +69,7 @@ class ScriptTrainer:
             ConfigError: the script does not fit the run's config.
         """
         config = with_batch(services.incarnation.config, step_parts.divisible_rows, step_parts.passes)
-        if any(isinstance(module, DistributedDataParallel) for module in model.modules()):
-            # DDP changes a gradient after autograd has reported it as finished.
+        if step_parts.changes_finished_gradients:
             config = replace(config, diloco=replace(config.diloco, overlap_backward=False))
         elif replica_group.ranks > 1 and not any(isinstance(p, DTensor) for p in step_parts.model.parameters()):
             raise ConfigError(

@@ -34,7 +34,7 @@ from torch import nn
 from elastic_train.config import DilocoConfig
 from elastic_train.config.derived import global_step_tokens
 from elastic_train.data.loader import Batch, ElasticDataLoader
-from elastic_train.data.position import ShardPosition
+from elastic_train.data.position import PositionTable, ShardPosition
 from elastic_train.data.shards.opening import Samples, ShardSamples
 from elastic_train.diloco.common.recent_syncs import RecentSyncs
 from elastic_train.diloco.engine import OuterSync
@@ -364,7 +364,7 @@ def copy_full_state(
         "heard": copy(heard_of(state)),
         "outer_momentum": {name: tensor.numpy().copy() for name, tensor in engine.momentum().items()},
         "moments": {name: copies.of(tensor) for name, tensor in moments(state.optimizers).items()},
-        "counters": state.export_counters(),
+        "positions": state.dataloader.committed.to_list(),
     }
 
 
@@ -384,14 +384,15 @@ def load_checkpoint(
     if (heard := heard_of(state)) is not None:
         heard[:] = stored["heard"]
     load_moments(state.optimizers, {name: torch.from_numpy(array) for name, array in stored["moments"].items()})
-    state.load_counters(stored["counters"])
+    state.load_positions(PositionTable.from_list(stored["positions"]))
+    state.counters.step = info.step
     momentum = {name: torch.from_numpy(array) for name, array in stored["outer_momentum"].items()}
     recent = RecentSyncs.resumed(diloco.fragments, info.outer_step, info.losses)
     return OuterContent(momentum=momentum, anchor={}, recent=recent)
 
 
 def samples_by_shard(checkpoint: Any) -> list[int]:
-    return [row[3] for row in disk.load(checkpoint, 0)["counters"]["positions"]]
+    return [row[3] for row in disk.load(checkpoint, 0)["positions"]]
 
 
 def fill_fragments(fragments: Sequence[FlatFragment], model_parts: object, outer: OuterContent) -> None:
