@@ -233,6 +233,8 @@ def _simulate(config: Path, **flags: Any) -> int:
     options = {flag.name: flags.pop(flag.name) for flag in SIMULATION_FLAGS}
     options = {name: resolve_path(value) if isinstance(value, Path) else value for name, value in options.items()}
     loaded = load(config, flags, find_length=length_finder("run"))
+    if loaded.config.job.script:
+        click.echo("note: a script's model is unknown, so what is assumed fits a toy: give your own times", err=True)
 
     from elastic_train.tools.simulation.simulate import simulate
 

@@ -20,6 +20,7 @@ from types import SimpleNamespace
 
 import psutil
 import pytest
+import torch
 
 from elastic_train.config import RunConfig, SchedulerConfig
 from elastic_train.config.scheduler.slurm_schema import SlurmConfig
@@ -31,7 +32,7 @@ from scripts.testbed.kubernetes_programs import ClusterFailed
 from scripts.testbed.launched_run import LaunchedRun, config_path
 from scripts.testbed.slurm import NODES, SlurmTestbed, TestbedFailed
 from tests.process.resizing import CHANGE_S, check_successor_came_first, grow_and_shrink, last_seq, stop_and_check
-from tests.support import own_model
+from tests.support import own_loop, own_model
 from tests.support.controller_jobs import kill_controller, last_commit
 from tests.support.event_logs import check_invariants, named
 from tests.support.guides import command_blocks, run_blocks, shown_blocks
@@ -503,3 +504,16 @@ def test_the_users_code_reaches_the_nodes(slurm: SlurmTestbed, tmp_path: Path, m
 
     wait_for_event(run_dir, "run_finished")
     own_model.check_training(read_all(run_dir / "events.jsonl"))
+
+
+@pytest.mark.extended
+def test_a_submitted_script_trains_through_a_kill_as_a_plain_loop(slurm: SlurmTestbed, tmp_path: Path) -> None:
+    run_dir, command = tmp_path / "run", [own_loop.__file__, str(tmp_path / "out.pt"), "--steps", "30"]
+    (config := tmp_path / "run.toml").write_text(f"job.script = {json.dumps(command)}\nfaults.at = ['0.0@5:kill']")
+    flags = (*RUN, "--training.steps", "30", "--lighthouse.min_replicas", "2", "--run_dir", str(run_dir))
+    subprocess.run([sys.executable, "-P", "-m", "elastic_train", "submit", config, *flags], timeout=120, check=True)
+
+    assert wait_for_event(run_dir, "run_finished")["status"] == "succeeded"
+    assert wait_for_event(run_dir, "heal_finished")["replica"] == 0
+    saved, expected = torch.load(tmp_path / "out.pt")["tensors"], own_loop.plain_loop(30, 2 * own_loop.BATCH)
+    torch.testing.assert_close(saved["head.weight"], expected["head.weight"], atol=2e-5, rtol=0)

@@ -114,3 +114,15 @@ def test_a_failed_sum_leaves_the_gradients_as_they_were():
             mean.result()
 
     assert torch.equal(gradients(model), before)
+
+
+def test_the_norm_of_millions_of_gradients_is_exact_to_rounding():
+    parameter = nn.Parameter(torch.zeros(4_000_000))
+    parameter.grad = torch.rand(4_000_000) ** 6
+    with members(1) as group:
+        reducer = Reducer(group.peer_groups[0], make_codec("none"))
+        with closing(GradientMean([parameter], reducer, 32 << 20)) as mean:
+            mean.start([1.0], lambda: None)
+            mean.release()
+
+            assert mean.result() == pytest.approx(float(parameter.grad.double().square().sum()), rel=1e-6)
