@@ -31,6 +31,7 @@ from elastic_train import runtime
 from elastic_train.config.derived import tokens_of_step
 from elastic_train.config.mixture import training_sources
 from elastic_train.data.loader import Batch
+from elastic_train.data.sample_log import SampleLog
 from elastic_train.device import describe_hardware, detect
 from elastic_train.diloco.engine import NoPeerState, OuterSync, Passes, Sync, SyncFailed, SyncKind
 from elastic_train.diloco.gradients.hooks import PassResult
@@ -57,6 +58,7 @@ from elastic_train.replica.rank_setup import device_notes, open_replica_store
 from elastic_train.replica.startup import rank_parent
 from elastic_train.replica.steps import Pass, StepParts, StepResult
 from elastic_train.replica.training_state import TrainingState, largest_lr, move_lr_to
+from elastic_train.storage.relay import RelayedLines
 
 logger = logging.getLogger(__name__)
 
@@ -124,6 +126,9 @@ class TrainingLoop:
         incarnation = context.incarnation
         self._logged_revision = context.live.revision
         state.dataloader.skips = incarnation.skips
+        if context.config.training.dataloader.log_samples and trainer.counts_data:
+            origin = {"replica": incarnation.slot, "incarnation": incarnation.number, "reader": state.dataloader.reader}
+            state.dataloader.log_to(SampleLog(incarnation.run_dir, **origin, open_file=RelayedLines))
         self._follow_first_revision()
         restored = None if incarnation.joining else self._load_first_state()
         if incarnation.joining and not context.config.diloco.traits.heals_in_quorum:

@@ -19,7 +19,6 @@ from torchtitan.distributed.utils import set_pg_timeouts
 
 from elastic_train.config.length import STEPS
 from elastic_train.config.model.schema import is_wrapped, model_title
-from elastic_train.data.sample_log import SampleLog
 from elastic_train.device import choose_cpu_kernels
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.events import EventWriter
@@ -48,7 +47,6 @@ from elastic_train.replica.weights.frozen import rebuild_frozen
 from elastic_train.replica.weights.loading import load_weights
 from elastic_train.replica.wrapped.model import WrappedModel
 from elastic_train.storage.line_file import LineFile
-from elastic_train.storage.relay import RelayedLines
 from elastic_train.storage.store_path import location
 from elastic_train.tensors.hashes import combine
 
@@ -107,16 +105,6 @@ class ElasticTrainer(PaddingTrainer):
         batch_ranks = replica_group.gather_int(batch_rank)
         # Ranks that share a batch (tensor, context, pipeline parallel) read the same data. Count only one.
         self.counts_data = batch_ranks.index(batch_rank) == replica_group.rank
-        if config.training.dataloader.log_samples and self.counts_data:
-            self.dataloader.log_to(
-                SampleLog(
-                    incarnation.run_dir,
-                    replica=incarnation.slot,
-                    incarnation=incarnation.number,
-                    reader=self.dataloader.reader,
-                    open_file=RelayedLines,
-                )
-            )
         data_ranks = len(set(batch_ranks)) * self.parallel_dims.cp
         self.step_parts = TitanStep(self, config, data_ranks=data_ranks, counts_data=self.counts_data)
         self._garbage = GarbageCollector(self.gc_handler)

@@ -338,17 +338,18 @@ def _sync(figures: Figures) -> str:
 
 
 def _own_loop(figures: Figures) -> str:
-    lines, step, seconds, weights = (figures["own_loop"][it] for it in ("lines", "step_ratio", "recovery_s", "weights"))
+    own = figures["own_loop"]
+    lines, step, seconds, weights = own["lines"], own["step_ratio"], own["recovery_s"], own["weights"]
     spread = "{median:.2f} s at the median and {worst:.2f} s at worst".format_map
     return _items(
         f"**The conversion** adds {lines['added']} lines and removes {lines['removed']}, apart from indentation.",
-        f"**A step** takes {step['mean']:.3f} ± {step['error']:.3f} times the "
-        f"{figures['own_loop']['step_s']['torchrun']['mean']:.2f} s that it takes under torchrun.",
-        f"**After a kill** the survivor ends its next step after {spread(seconds['survivor'])}. The killed replica ends "
-        f"its next after {spread(seconds['killed'])}. Of that, {seconds['set_up']:.2f} s are the script's own set-up.",
-        f"**The weights** after {figures['own_loop']['steps']} steps differ by at most {weights['launch']:.1e} from those "
-        f"of one process. Those of two processes under torchrun, without kills, differ by {weights['torchrun']:.1e}. "
-        f"The training has moved them by up to {weights['moved']:.2f}.",
+        f"**A step** takes {step['mean']:.3f} ± {step['error']:.3f} times the {own['step_s']['torchrun']['mean']:.2f} "
+        "s that it takes under torchrun.",
+        f"**After a kill** the survivor ends its next step after {spread(seconds['survivor'])}. The killed replica "
+        f"ends its next after {spread(seconds['killed'])}, with {seconds['set_up']:.2f} s for the script's own set-up.",
+        f"**The weights** after {own['steps']} steps differ by at most {weights['launch']:.6f} from those of one "
+        f"process. Those of two processes under torchrun, without kills, differ by {weights['torchrun']:.6f}. The "
+        f"training has moved them by up to {weights['moved']:.2f}.",
     )
 
 

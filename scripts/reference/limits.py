@@ -120,7 +120,7 @@ def _data_and_models() -> Rows:
             f"{keys.MAX_STRING:,} characters without blanks, in a file of {size(model_files._MAX_BYTES)}",
             _REFUSED,
         ),
-        ("your own modules, with a script of `launch`", size(code_archive.MAX_BYTES), f"{_REFUSED}: install them on all hosts"),
+        ("your own modules and script", size(code_archive.MAX_BYTES), f"{_REFUSED}: install them on all hosts"),
         (
             "your own modules in Kubernetes manifests",
             f"{size(manifests._MOST_CODE)} as a zip file",
