@@ -109,6 +109,8 @@ class ScriptRun:
         self._has_stepped = False
         """Whether the optimizer has made the step ``step_number``."""
         self._has_ended = False
+        self._is_left = False
+        """Whether the script has left its loop before ``batches`` has ended."""
         self._step_alone = self._step_samples = 0
 
     @property
@@ -124,17 +126,21 @@ class ScriptRun:
         return self._step_alone if self._trainer is None else self._trainer.loop.step
 
     @property
+    def samples(self) -> int:
+        """Those of the steps so far, in all replicas."""
+        made = max(0, self.step_number - (not self._has_stepped))
+        return made * self._step_samples if self._trainer is None else self._trainer.samples_after(made)
+
+    @property
     def epoch(self) -> int:
         """How often the steps so far have gone through the whole dataset."""
-        if self._parts is None or not self._parts.samples:
-            return 0
-        made = max(0, self.step_number - (not self._has_stepped))
-        samples = made * self._step_samples if self._trainer is None else self._trainer.samples_after(made)
-        return samples // self._parts.samples
+        return self.samples // self._parts.samples if self._parts and self._parts.samples else 0
 
     @property
     def is_first(self) -> bool:
         """True on one process of the run, in place of ``rank == 0``. When its replica fails, another takes over."""
+        if self._is_left and sys.exception() is None:
+            self._end_after_break()
         if self._trainer is not None:
             return self._trainer.is_first
         if self._thread is not None:
@@ -174,14 +180,21 @@ class ScriptRun:
             parts, self._steps = self._begin(batch_size, accumulate, 0 if reader is None else reader.size)
             with parts.optimizers.reserved(self._model):
                 spare: Pass | None = None
+                rank = dist.get_rank() if dist.is_initialized() else 0
                 for next_pass in self._steps:
                     self._pass, self._has_stepped = next_pass, False
                     parts.begin_pass(self.step_number)
                     spare = self._pass or spare
                     batch = self._read(reader, spare)
                     # Whichever replica trains a batch, it gets the same dropout.
-                    seed_generators(self._seed, self.step_number, *(spare.micro_batch if spare else ()))
-                    yield batch
+                    seed_generators(self._seed, self.step_number, rank, *(spare.micro_batch if spare else ()))
+                    try:
+                        yield batch
+                    except GeneratorExit:
+                        self._is_left = True
+                        raise
+                    if self._has_stepped:
+                        parts.after_step()
         self._end()
 
     def step(self, loss: torch.Tensor, weight: int | torch.Tensor = 1) -> bool:
@@ -219,10 +232,16 @@ class ScriptRun:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if error is not None or self._steps is None or self._has_ended or self._thread is None:
+        if error is None:
+            self._end_after_break()
+
+    def _end_after_break(self) -> None:
+        """The last sync is still to come then, without which the script would save other weights than the run's."""
+        if self._steps is None or self._parts is None or self._has_ended or self._thread is None:
             return
-        # After a break, the last sync is still to come.
         step, is_pending = self.step_number, self._steps.is_pending
+        if self._has_stepped:
+            self._parts.after_step()
         if is_pending or any(True for _ in self._steps):
             raise ConfigError(
                 f"the script has left its loop at step {step} of {self.steps}, which the other replicas cannot know: "
@@ -268,7 +287,8 @@ class ScriptRun:
             gather_int=group.gather_int if group else lambda value: [value],
         )
         # Also alone, so that a mistake shows before the first launch.
-        state = ScriptState({**{f"state[{name!r}]": value for name, value in self.state.items()}, "run": parts})
+        objects = {f"state[{name!r}]": value for name, value in self.state.items()}
+        state = ScriptState({**objects, "run": parts}, parts.model.device)
         if thread is None or group is None:
             return parts, Steps(self._train_alone(parts, *((group.rank, group.ranks) if group else (0, 1))))
         self._trainer = ScriptTrainer(thread.services, group, self._model, parts, state, self._evaluate)

@@ -32,6 +32,13 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         args = self.args
         if self.accelerator.scaler is not None or self.is_deepspeed_enabled or self.is_fsdp_enabled:
             raise ConfigError("elastic_train.Trainer supports neither fp16, deepspeed nor fsdp: use bf16, with DDP")
+        if args.load_best_model_at_end or any(
+            isinstance(callback, transformers.EarlyStoppingCallback) for callback in self.callback_handler.callbacks
+        ):
+            raise ConfigError(
+                "elastic_train.Trainer supports neither load_best_model_at_end nor early stopping, as only one replica "
+                "evaluates: keep checkpoints, and take the best with `elastic-train export --step`"
+            )
         # The run adds up the tokens of all ranks and replicas itself.
         args.average_tokens_across_devices = False
         loader, accumulate = self.get_train_dataloader(), args.gradient_accumulation_steps
@@ -56,7 +63,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
                 collate_fn=loader.collate_fn,
                 num_workers=args.dataloader_num_workers,
             )
-            loss = self._train_on(run, model, batches)
+            loss = self._train_on(run, model, batches, self.num_examples(loader))
         self.control = self.callback_handler.on_train_end(args, self.state, self.control)
         self.is_in_train = False
         return TrainOutput(run.step_number, loss, {"train_loss": loss})
@@ -71,11 +78,12 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         self.callback_handler.optimizer, self.callback_handler.lr_scheduler = self.optimizer, self.lr_scheduler
         self.control = self.callback_handler.on_train_begin(self.args, self.state, self.control)
 
-    def _train_on(self, run: ScriptRun, model: torch.nn.Module, batches: Any) -> float:
+    def _train_on(self, run: ScriptRun, model: torch.nn.Module, batches: Any, samples: int) -> float:
         """Train to the end, and return the mean loss of this process's batches."""
         args, callbacks = self.args, self.callback_handler
         # The loss and its weight: in all, and when they were last logged.
-        sums = logged = torch.zeros(2, dtype=torch.float64, device=args.device)
+        zeros = torch.zeros(2, dtype=torch.float64, device=args.device)
+        sums = run.state["losses"] = {"all": zeros, "logged": zeros}
         begins_step = True
         model.train()
         for batch in batches:
@@ -89,16 +97,16 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
                 divisor = None if labels is None else torch.as_tensor(max(1, weight), device=args.device)
                 loss = weight * self.compute_loss(model, self._prepare_inputs(batch), num_items_in_batch=divisor)
             loss.backward()
-            sums = sums + torch.stack([loss.detach(), loss.new_tensor(weight)])
+            sums["all"] = sums["all"] + torch.stack([loss.detach(), loss.new_tensor(weight)])
             if begins_step := run.step(loss, weight):
                 rate = self.lr_scheduler.get_last_lr()[0]
                 self.lr_scheduler.step()
-                self.state.global_step, self.state.epoch = run.step_number, run.epoch
+                self.state.global_step, self.state.epoch = run.step_number, run.samples / samples
                 self.control = callbacks.on_step_end(args, self.state, self.control)
                 if self.control.should_log:
-                    self.log({"loss": _mean(sums - logged), "learning_rate": rate})
-                    logged = sums
-        return _mean(sums)
+                    self.log({"loss": _mean(sums["all"] - sums["logged"]), "learning_rate": rate})
+                    sums["logged"] = sums["all"]
+        return _mean(sums["all"])
 
 
 def _mean(sums: torch.Tensor) -> float:

@@ -37,7 +37,7 @@ import click
 from click.exceptions import NoArgsIsHelpError
 
 from elastic_train.cli import caller, change_commands, model_commands, plan_commands, run_commands, train_commands
-from elastic_train.cli.config_flags import KeyCommand, with_boolean_values
+from elastic_train.cli.config_flags import KeyCommand
 from elastic_train.cli.console import ignore_write_errors, prepare_streams
 from elastic_train.cli.init_command import init
 from elastic_train.cli.repeated_flags import FLAG_VALUES, flag_values, override_notes
@@ -73,7 +73,7 @@ class _GroupedCommands(click.Group):
         name, command, rest = super().resolve_command(ctx, args)
         # A shell's completion parses unfinished lines.
         if command is not None and not ctx.resilient_parsing:
-            words = list(with_boolean_values(rest)) if isinstance(command, KeyCommand) else rest
+            words = command.spell_out(rest) if isinstance(command, KeyCommand) else rest
             ctx.meta[FLAG_VALUES] = flag_values(click.Context(command, parent=ctx, info_name=name), words)
             # A run prints its notes itself, and keeps them in its log.
             if command.name not in ("run", "launch"):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import takewhile
 from typing import Any, Literal
 
 import click
@@ -77,7 +78,18 @@ class KeyCommand(click.Command):
         super().__init__(name, params=[*params, *FLAGS], **settings)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        return super().parse_args(ctx, list(with_boolean_values(args)))
+        return super().parse_args(ctx, self.spell_out(args))
+
+    def spell_out(self, args: Sequence[str]) -> list[str]:
+        """Return the arguments with a value for each boolean flag of ours."""
+        own = self._own_words(args)
+        return [*_with_boolean_values(own), *args[len(own) :]]
+
+    def _own_words(self, args: Sequence[str]) -> Sequence[str]:
+        """Return the arguments without a script and its own."""
+        if self.context_settings.get("allow_interspersed_args", True):
+            return args
+        return list(takewhile(lambda word: not word.endswith(".py"), args))
 
 
 class ConfigCommand(KeyCommand):
@@ -99,7 +111,7 @@ class ConfigCommand(KeyCommand):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse as click does. For a flag of another tool, say what to write here."""
-        _refuse_loose_variables(args)
+        _refuse_loose_variables(self._own_words(args))
         try:
             rest = super().parse_args(ctx, args)
         except click.NoSuchOption as error:
@@ -119,7 +131,7 @@ class ConfigCommand(KeyCommand):
     def _refuse_config_as_flag(self, args: Sequence[str]) -> None:
         """torchtitan 0.2 names its file by a key. Here that key exists, but has no effect."""
         flag = "--job.config_file"
-        if any(word.partition("=")[0].replace("config-file", "config_file") == flag for word in args):
+        if any(word.partition("=")[0].replace("config-file", "config_file") == flag for word in self._own_words(args)):
             raise ConfigError(foreign_flag(flag, args, str(self.name)))
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -155,7 +167,7 @@ def _show_all_keys(ctx: click.Context, param: click.Parameter, wanted: bool) -> 
         ctx.exit()
 
 
-def with_boolean_values(args: Sequence[str]) -> Iterator[str]:
+def _with_boolean_values(args: Sequence[str]) -> Iterator[str]:
     """Yield the arguments, with `--a.b` as `--a.b=true` and `--a.no-b` as `--a.b=false`, as torchtitan reads them.
 
     click's optional values would take CONFIG as the value in `--checkpoint.enable CONFIG`.

@@ -23,7 +23,7 @@ from elastic_train.cli.suggestions import PROGRAM, command_line
 from elastic_train.config import EnvironmentProblem, Loaded, RunConfig, load_config
 from elastic_train.config.errors import note_lines
 from elastic_train.config.keys import value_text
-from elastic_train.config.length import FindLength
+from elastic_train.config.length import STEPS, FindLength
 from elastic_train.config.live import CHANGING_KEYS, ConfigHistory
 from elastic_train.config.outer_settings import MERGE_ALPHA, OPEN_KEYS
 from elastic_train.config.script import is_of_the_run
@@ -105,7 +105,8 @@ def _run(
     cls=ConfigCommand,
     short_help="Train with a script of your own, in place of torchrun.",
     context_settings={"allow_interspersed_args": False},
-    usual_keys=[*(key for key in USUAL_KEYS if is_of_the_run(key)), "validation.freq"],
+    # Without those that have another default here.
+    usual_keys=[key for key in USUAL_KEYS if is_of_the_run(key) and key not in (STEPS, "diloco.averaging")],
 )
 @click.argument("script", nargs=-1, required=True, type=click.UNPROCESSED, metavar="SCRIPT [ARGUMENTS]...")
 @click.option("--config", type=CONFIG, help="A TOML file with the run's keys.")
@@ -127,10 +128,11 @@ def _launch(
     """Run the Python file SCRIPT on every rank, as a replica that may fail. Experimental.
 
     The script calls elastic_train.join, and takes its batches from run.batches. It gets torchrun's variables for its
-    own replica, and all words after SCRIPT as its arguments. --training.steps is required.
+    own replica, and all words after SCRIPT as its arguments. --training.steps N is required.
 
-    The replicas average their gradients at every step, unless diloco.averaging is "updates". The script decides model,
-    optimizer and batch, so the keys for those have no effect. All other commands work as for `run`.
+    The replicas average their gradients at every step, or with `--diloco.averaging updates` by DiLoCo. With
+    --validation.freq N, join's `evaluate` is called every N steps. The script decides model, optimizer and batch, so
+    the keys for those have no effect. All other commands work as for `run`. See docs/own-loop.md.
     """
     flags[_SCRIPT] = value_text(script)
     return _run_config(config, run_dir, resume, auto_resume, dry_run, None, verbose, flags)

@@ -30,6 +30,7 @@ _OF_THE_RUN = (
     "validation.freq", "debug.seed", "debug.min_step_s",
 )  # fmt: skip
 _OF_TEXTS = ("training.dataset", "training.sources", "training.seq_len", "training.dataloader.", "model.hf_assets_path")
+_NO_LENGTH = "a script needs the length of its run: give --training.steps, before the script's name"
 
 
 class ScriptSettings(NamedTuple):
@@ -60,7 +61,9 @@ def for_script(given: Mapping[str, Setting]) -> ScriptSettings:
     if values.get("diloco.averaging") == "updates":
         del usual["diloco.overlap_backward"]
     dropped = [key for key in values if not (is_of_the_run(key) or (reads_texts and key.startswith(_OF_TEXTS)))]
-    ignored = [key for key in dropped if not _is_one_of(values[key], keys()[key].default, fixed.get(key))]
+    # A stored config has the size of a vocabulary, though no user has set it.
+    given_by_user = (key for key in dropped if key != "model.vocab_size")
+    ignored = [key for key in given_by_user if not _is_one_of(values[key], keys()[key].default, fixed.get(key))]
     settings = {key: Setting(value, key) for key, value in (usual | fixed).items()}
     settings |= {key: setting for key, setting in given.items() if key not in dropped and key not in fixed}
     if "\0" not in command[0] and not NOT_UTF8.search(path := os.path.abspath(os.path.expanduser(command[0]))):
@@ -68,7 +71,7 @@ def for_script(given: Mapping[str, Setting]) -> ScriptSettings:
     return ScriptSettings(
         settings,
         [f"set, but not in force with a script: {', '.join(ignored)}"] * bool(ignored),
-        [] if "training.steps" in values else ["a script needs the length of its run: give --training.steps"],
+        [] if "training.steps" in values else [_NO_LENGTH],
     )
 
 

@@ -83,7 +83,7 @@ def test_replicas_of_two_ranks_survive_a_kill_and_a_resume(launch, tmp_path, wra
 
     # Each rank has its own, and a step of two passes moves it once.
     expected = own_loop.plain_loop(150, 8 * own_loop.BATCH)["seen"]
-    assert (saved["tensors"]["seen"] - expected).abs().max() < 0.2
+    assert (saved["tensors"]["seen"] - expected).abs().max() < 0.2 < expected.min() / 2
     saved["tensors"]["seen"] = expected
     assert_as_plain_loop(saved, 150, 8 * own_loop.BATCH)
 
@@ -97,6 +97,7 @@ def test_diloco_heals_a_script_and_keeps_its_schedule_at_the_run_s_step(launch, 
     assert named(run, "heal_finished", replica=0)
     # The restarted replica has skipped steps.
     assert saved["steps"] < saved["schedule"] == 120
+    assert 2 * 0.995**120 - 1e-4 < saved["tensors"]["temperature"] < 2 * 0.995**60
     first, *_, last = named(run, "validated")
     assert last["loss"] < first["loss"] / 2
     reply = run.command("export", "--out", str(tmp_path / "exported"))
@@ -202,6 +203,41 @@ def test_the_lines_after_the_loop_run_once_and_again_after_a_failure(launch, tmp
         again = launch(script, *flags)
         assert again.wait(END_S) == 0, again.tail()
     assert done.read_text() == "9 True;"
+
+
+@pytest.mark.slow
+def test_what_real_scripts_do_gives_the_weights_of_the_run(launch, tmp_path):
+    """It has channels_last, a fused optimizer, noise on two ranks, state that `evaluate` changes, and a last break."""
+    (script := tmp_path / "train.py").write_text(
+        textwrap.dedent("""
+            import sys, torch, elastic_train
+            torch.distributed.init_process_group("gloo")
+            model = torch.nn.Conv2d(3, 2, 2).to(memory_format=torch.channels_last)
+            wrapped, best = torch.nn.parallel.DistributedDataParallel(model), {}
+            optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+            def evaluate():
+                return best.setdefault("loss", 1.0)
+            with elastic_train.join(wrapped, optimizer, state={"best": best}, evaluate=evaluate) as run:
+                for batch in run.batches(torch.randn(50, 3, 4, 4), 2):
+                    noise = torch.rand(())
+                    loss = (wrapped(batch) - noise).square().mean()
+                    loss.backward()
+                    if run.step(loss) and run.step_number == run.steps:
+                        break
+                torch.save((run.is_first, model.state_dict(), noise), f"{sys.argv[1]}/{torch.distributed.get_rank()}")
+        """)
+    )
+    settings = {"orchestrator.procs_per_replica": 2, "lighthouse.min_replicas": 2, "faults.at": '["0.0@6:kill"]'}
+    settings |= {"diloco.averaging": "updates", "diloco.sync_every": 5, "training.steps": 20, "validation.freq": 20}
+    run = launch(str(script), *as_flags(settings), "--checkpoint.enable", arguments=(str(tmp_path),))
+
+    assert run.wait(END_S) == 0, run.tail()
+    assert named(run, "heal_finished")
+    assert any("`evaluate` has changed the script's state" in note["text"] for note in named(run, "note"))
+    (is_first, weights, noise), (is_second_first, _, other_noise) = (torch.load(tmp_path / rank) for rank in "01")
+    assert (is_first, is_second_first, bool(noise == other_noise)) == (True, False, False)
+    assert run.command("export", "--out", str(tmp_path / "exported")).returncode == 0
+    torch.testing.assert_close(load_file(tmp_path / "exported" / "model.safetensors"), dict(weights), atol=0, rtol=0)
 
 
 @pytest.mark.slow

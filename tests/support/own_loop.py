@@ -29,7 +29,7 @@ def make_dataset():
 
 
 class Model(nn.Module):
-    """``seen`` and ``calls`` change in each pass, as a batch norm's buffers do."""
+    """``seen`` and ``calls`` change in each pass, as a batch norm's buffers do. The script changes ``temperature``."""
 
     def __init__(self):
         super().__init__()
@@ -37,13 +37,14 @@ class Model(nn.Module):
         self.head = nn.Linear(16, CLASSES)
         self.head.bias.requires_grad_(False)
         self.register_buffer("seen", torch.zeros(WIDTH))
+        self.register_buffer("temperature", torch.tensor(2.0))
         self.register_buffer("calls", torch.tensor(0))
 
     def forward(self, inputs):
         if self.training:
-            self.seen = 0.9 * self.seen + 0.1 * inputs.mean((0, 1))
+            self.seen = 0.9 * self.seen + 0.1 * (1 + inputs.mean((0, 1)))
             self.calls += 1
-        return self.head(self.layers(inputs))
+        return self.head(self.layers(inputs)) / self.temperature
 
 
 class Average:
@@ -90,6 +91,7 @@ def plain_loop(steps, step_samples):
         optimizer.zero_grad()
         schedule.step()
         average.update(model)
+        model.temperature.data.mul_(0.995)
     return copy.deepcopy(results_of(model, average))
 
 
@@ -126,12 +128,14 @@ def main():
         for inputs, labels in run.batches(dataset, BATCH, accumulate=args.accumulate, num_workers=args.workers):
             # Left over from the time before join, where it would lose the other batches of the step.
             optimizer.zero_grad()
+            model.head.zero_grad()
             loss = summed_loss(wrapped, inputs.to(device), labels.to(device))
             loss.backward()
             run.log(rows=len(inputs))
             if run.step(loss, weight=int((labels != MASKED).sum())):
                 schedule.step()
                 average.update(model)
+                model.temperature.data.mul_(0.995)
                 counts["steps"] += 1
         results = results_of(model, average)
         if run.is_first:

@@ -18,7 +18,7 @@ from elastic_train.config.keys import setting_text
 from elastic_train.config.model.schema import is_wrapped
 from elastic_train.helper_process import Helper
 from elastic_train.replica.own_code.functions import functions_of
-from elastic_train.replica.script.sources import pack_script
+from elastic_train.replica.script.sources import pack_script, sent_files_note
 
 logger = logging.getLogger(__name__)
 
@@ -50,7 +50,9 @@ def inspected(loaded: Loaded, *, resumes: bool = False, code: bytes = b"") -> Lo
     config = loaded.config
     if config.job.script:
         # It may need GPUs and hours for its model, so only the replicas run it.
-        return dataclasses.replace(loaded, code=code or pack_script(Path(config.job.script[0])))
+        code = code or pack_script(Path(config.job.script[0]))
+        notes = [] if config.scheduler.kind == "local" else [sent_files_note(code)]
+        return dataclasses.replace(loaded, code=code, notes=(*loaded.notes, *notes))
     is_known = not is_wrapped(config.model) or (resumes and config.model.n_parameters is not None)
     if is_known and not functions_of(config):
         return loaded

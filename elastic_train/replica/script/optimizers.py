@@ -59,7 +59,7 @@ class ScriptOptimizers:
         with ExitStack() as undo:
             for optimizer in self._optimizers:
                 undo.enter_context(optimizer.register_step_pre_hook(check_step))
-            for owner in (*self._optimizers, model):
+            for owner in (*self._optimizers, *model.modules()):
                 vars(owner)["zero_grad"] = _keep_gradients
                 undo.callback(vars(owner).pop, "zero_grad")
             yield

@@ -41,6 +41,13 @@ def pack_script(script: Path) -> bytes:
     return archive.pack_files(files)
 
 
+def sent_files_note(code: bytes) -> str:
+    """Name the files of an archive, and the folders of those that lie deeper."""
+    with zipfile.ZipFile(io.BytesIO(code)) as packed:
+        names = sorted({"".join(name.partition("/")[:2]) for name in packed.namelist()})
+    return f"the hosts are sent the Python code in {', '.join(names)}: they must have any other file that it reads"
+
+
 def _imports_of(file: Path, package: Sequence[str] = ()) -> Iterator[list[str]]:
     """Yield the parts of each name that a file may import."""
     for node in ast.walk(ast.parse(file.read_bytes(), file.name)):

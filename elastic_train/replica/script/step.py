@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 _OTHER_RATES = (
     "warning: the replicas' scripts set different learning rates, so the run takes a mean: compute the rate from "
-    "run.step_number, and not from a count of batches, and pass a schedule in join's state"
+    "run.step_number, and not from a count of batches or from a loss, and pass a schedule in join's state"
 )
 
 
@@ -76,7 +76,9 @@ class ScriptStep:
         self.samples = samples
         self._gather_int = gather_int
         self.optimizers.carry_numbers()
-        self._parameters = [parameter for parameter in self.model.parameters() if parameter.requires_grad]
+        self._all_parameters = list(self.model.parameters())
+        self._parameters = [parameter for parameter in self._all_parameters if parameter.requires_grad]
+        self._trained = self._describe_trained()
         if not self._parameters:
             raise ConfigError("the model has no parameter with requires_grad = True, so there is nothing to train")
         self._schedules = [
@@ -91,6 +93,8 @@ class ScriptStep:
         """The step after which the script was last told that the optimizer has stepped."""
         self._is_alone = False
         """Whether the replica makes the running step alone."""
+        self._was_alone = False
+        """Whether it has made the last one so."""
         self._has_stepped = False
         self._counts = [0] * (1 + 2 * len(self.optimizers.settings()))
         """The passes since the last ``take_tallies``, and the sum of their settings."""
@@ -104,6 +108,9 @@ class ScriptStep:
     def begin_pass(self, step: int) -> None:
         """Prepare the model and the schedules for a pass of that step."""
         self.model.write_buffers()
+        # Ever more rarely, as it waits for the device.
+        if step.bit_count() == 1:
+            self.model.check_frozen()
         # With DiLoCo a replica that is slow or has just joined skips steps. Its schedule must not stay behind for that.
         if 0 < self._steps_told < step - 1:
             for schedule in [each for each in self._schedules if each.last_epoch == self._steps_told]:
@@ -115,8 +122,15 @@ class ScriptStep:
         """Take what a pass has left.
 
         Raises:
-            ConfigError: it has left no gradient.
+            ConfigError: it has left no gradients, or not those that the replicas can average.
         """
+        if self._describe_trained() != self._trained:
+            raise ConfigError(
+                "the script has changed requires_grad or the optimizer's groups in its loop: train all such parameters "
+                "from the start, with a learning rate of 0 for as long as they are to stay"
+            )
+        if not self._has_stepped and any(p.grad is not None and p.grad.is_sparse for p in self._parameters):
+            raise ConfigError("the model has sparse gradients, which cannot be averaged: set sparse=False")
         if weight and all(parameter.grad is None for parameter in self._parameters):
             raise ConfigError("the model has no gradients: call loss.backward() before run.step(loss)")
         if self._is_alone:
@@ -127,6 +141,10 @@ class ScriptStep:
             if (changes := self.model.buffer_changes()) is not None:
                 self._changes = changes + self._changes
         return PassResult(loss.detach().float().reshape(()) / self._ranks, weight)
+
+    def after_step(self) -> None:
+        """Take what the script has done to the buffers since the optimizer has stepped."""
+        self.model.read_buffers() if self._was_alone else self.model.keep_buffers()
 
     def discard_pass(self) -> None:
         """Undo a pass that belongs to no step."""
@@ -144,6 +162,7 @@ class ScriptStep:
             "steps_told": self._steps_told,
             "settings": self.optimizers.settings(),
             "buffers": {name: getattr(*place) for name, place in self.model.own_buffers.items()},
+            "after_step": self.model.after_step,
         }
 
     @torch.no_grad()
@@ -153,7 +172,9 @@ class ScriptStep:
                 f"the script's dataset has {self.samples:,} samples here, and had {state['samples']:,} in the run so "
                 "far: give every replica and every resume the same data"
             )
-        self._steps_told = state["steps_told"]
+        self._steps_told, self.model.after_step = state["steps_told"], state["after_step"]
+        # A peer or a checkpoint may have brought other values.
+        self.model.forget_frozen()
         self.optimizers.load_settings(state["settings"])
         for name, (module, key) in self.model.own_buffers.items():
             setattr(module, key, state["buffers"][name])
@@ -170,7 +191,7 @@ class ScriptStep:
 
     @torch.no_grad()
     def finish_step(self, results: Sequence[PassResult]) -> StepResult:
-        self._is_alone, is_logged = False, self.is_logged()
+        self._is_alone, self._was_alone, is_logged = False, True, self.is_logged()
         weight = sum(self._gather_int(sum(result.labels for result in results)))
         factor = self._ranks / (weight or self._ranks)
         gradients = [parameter.grad for parameter in self._parameters if parameter.grad is not None]
@@ -203,7 +224,7 @@ class ScriptStep:
         settings, own = mean_settings(halves, passes), self.optimizers.settings()
         if self._own_settings not in (None, settings):
             self.note(_OTHER_RATES)
-        self._own_settings = None
+        self._own_settings, self._was_alone = None, False
         if moves_buffers:
             self.model.move_buffers(tallies[len(self._counts) :], passes)
             self.model.write_buffers()
@@ -216,6 +237,10 @@ class ScriptStep:
     def log(self, loss: float, max_loss: float, grad_norm: float) -> None:
         if self.is_logged():
             self.on_step(loss, grad_norm)
+
+    def _describe_trained(self) -> tuple[list[bool], list[int]]:
+        groups = [len(optimizer.param_groups) for optimizer in self.optimizers]
+        return [parameter.requires_grad for parameter in self._all_parameters], groups
 
     def _step_optimizers(self) -> None:
         self.optimizers.step()

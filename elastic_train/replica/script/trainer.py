@@ -34,12 +34,16 @@ from elastic_train.replica.script.state import ScriptState
 from elastic_train.replica.script.step import ScriptStep, run_evaluation
 from elastic_train.replica.steps import StepParts, Steps
 from elastic_train.replica.training_state import StepCounters, TrainingState
-from elastic_train.tensors.shards import local
 
 if TYPE_CHECKING:
     from torchtitan.components.tokenizer import BaseTokenizer
 
 Evaluate = Callable[[], "float | torch.Tensor"]
+
+_CHANGED_IN_EVALUATION = (
+    "warning: `evaluate` has changed the script's state, but only on one replica, and the next evaluation may be "
+    "another's: keep a value such as the best loss in a file instead"
+)
 
 
 def join_ranks(services: RankServices) -> ReplicaGroup:
@@ -80,6 +84,7 @@ class ScriptTrainer:
             raise ConfigError("validation.freq asks for evaluations: pass join a function as `evaluate`")
         self._services = services = services._replace(incarnation=replace(services.incarnation, config=config))
         self._model = model
+        self._script_state = state
         self._evaluate = evaluate
         self._is_evaluating = False
         self._figures: dict[str, list[torch.Tensor]] = defaultdict(list)
@@ -91,7 +96,7 @@ class ScriptTrainer:
         """Whether this replica was chosen to run the script's lines after the loop."""
         self._parts = step_parts
         self.step_parts: StepParts = step_parts
-        device = local(next(step_parts.model.parameters()).detach()).device
+        device = step_parts.model.device
         self.context = context = services.make_context(device, replica_group)
         incarnation = context.incarnation
         loader = training_loader(config, incarnation.data, slot=incarnation.slot, dataset_size=step_parts.samples)
@@ -159,11 +164,14 @@ class ScriptTrainer:
     def _measure(self, step: int, abort_reason: Callable[[], str]) -> MeanLoss:
         assert self._evaluate is not None
         self._parts.model.write_buffers()
-        self._is_evaluating = True
+        self._is_evaluating, before = True, self._script_state.plain_values()
         try:
-            return MeanLoss(self._mean_of_ranks(run_evaluation(self._model, self._evaluate)), tokens=None)
+            loss = run_evaluation(self._model, self._evaluate)
         finally:
             self._is_evaluating = False
+        if self._script_state.plain_values() != before:
+            self._note(_CHANGED_IN_EVALUATION)
+        return MeanLoss(self._mean_of_ranks(loss), tokens=None)
 
     def _open_tokenizer(self) -> BaseTokenizer | None:
         data = self.context.incarnation.data

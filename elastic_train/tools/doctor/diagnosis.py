@@ -15,6 +15,7 @@ from typing import Any
 
 from elastic_train.clock import SystemClock
 from elastic_train.config import RunConfig
+from elastic_train.config.script import reads_own_dataset
 from elastic_train.futures import in_daemon_thread
 from elastic_train.machine_limits import usable_memory
 from elastic_train.orchestrator import visible_devices
@@ -108,7 +109,10 @@ def checks_of(config: RunConfig | None, *, shared_probe: SharedProbe | None = No
         ("run folder", lambda: _folder(config) if config else ()),
         ("store", lambda: paths.judge_store(config) if config else ()),
     ]
-    return [Check(name=name, examine=examine) for name, examine in checks]
+    # Only a script knows its model.
+    unknown: tuple[str, ...] = ("device memory", "host memory", "weights") if config and config.job.script else ()
+    unknown += ("tokenizer",) if config and reads_own_dataset(config) else ()
+    return [Check(name=name, examine=examine) for name, examine in checks if name not in unknown]
 
 
 def run_checks(checks: Sequence[Check], *, timeout_s: float = TIMEOUT_S) -> list[Checked]:

@@ -12,6 +12,7 @@ from elastic_train.config.derived import global_step_tokens
 from elastic_train.config.errors import WARNING
 from elastic_train.config.mixture import source_names, training_sources
 from elastic_train.config.scheduler.mounts import is_mounted
+from elastic_train.config.script import reads_own_dataset
 from elastic_train.data.host_cache.corpus import tokenizer_folder
 from elastic_train.data.input_checks import (
     check_tokenizer,
@@ -50,6 +51,8 @@ def input_notes(config: RunConfig, resumed: Resumed | None = None) -> list[str]:
     Raises:
         EnvironmentProblem: data or a tokenizer is there, and cannot be used.
     """
+    if reads_own_dataset(config):
+        return []
     notes, sources = list[str](), dict[str, Source]()
     kept = {source.selection.section: source for source in resumed.data.sources} if resumed else {}
     for section, source_config in sections_read(config).items():
@@ -69,6 +72,8 @@ def input_notes(config: RunConfig, resumed: Resumed | None = None) -> list[str]:
     if VALIDATION in sources:
         notes += validation_warnings(config, training, sources[VALIDATION])
     texts, has_all_data = trial_texts(training), len(training) == len(training_sources(config))
+    # A script has its model and its batch in no config.
+    has_all_data &= not config.job.script
     if has_all_data:
         notes += _position_notes(config, training, is_resumed=resumed is not None)
     try:

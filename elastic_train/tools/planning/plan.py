@@ -63,11 +63,11 @@ def plan_lines(config: RunConfig, requests: Sequence[Request], *, on_cpu: bool =
     Args:
         on_cpu: the run is for this machine's processors, so accelerators and links do not matter.
     """
-    share = share_of(config)
     jobs = [line for request in requests for line in ("", f"{request.title}:", "", *request.text.splitlines())]
     if script := config.job.script:
         title = f"{script[0]}, whose memory and traffic only a run can tell; nothing was started"
-        return [title, "", *_layout(config, share), *jobs]
+        return [title, "", *_hosts(config), *jobs]
+    share = share_of(config)
     has_choice = config.diloco.traits.is_modelled and config.orchestrator.replicas > 1 and not on_cpu
     return [
         _model(config),
@@ -100,7 +100,7 @@ def _converters(config: RunConfig) -> Iterator[str]:
         yield f'  "{name}" in model.converters {needs}'
 
 
-def _layout(config: RunConfig, share: Share) -> Iterator[str]:
+def _hosts(config: RunConfig) -> Iterator[str]:
     replicas, procs = config.orchestrator.replicas, config.orchestrator.procs_per_replica
     hosts = config.orchestrator.hosts_per_replica
     yield f"{counted(replicas, 'replica')} of {counted(procs, 'rank')}: {replicas * procs} processes"
@@ -114,6 +114,11 @@ def _layout(config: RunConfig, share: Share) -> Iterator[str]:
             yield f"  on {len(config.scheduler.hosts)} hosts by ssh, at most {counted(per_host, 'replica')} on each"
         case kind:
             yield f"  {counted(replicas, 'job')} from {kind}, one for each replica, of {counted(hosts, 'host')}"
+
+
+def _layout(config: RunConfig, share: Share) -> Iterator[str]:
+    yield from _hosts(config)
+    procs, hosts = config.orchestrator.procs_per_replica, config.orchestrator.hosts_per_replica
     parallelism = config.parallelism
     degrees = {
         "FSDP": config.data_parallel_shard_degree,

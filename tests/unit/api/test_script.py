@@ -118,6 +118,17 @@ MISTAKES = {
         torch.optim.lr_scheduler.StepLR(optimizer, 2),
         train(run, model),
     ),
+    "has changed requires_grad": lambda run, model, _: train(
+        run, model, step=lambda loss: (run.step(loss), model.bias.requires_grad_(False))
+    ),
+    "changes parameters that need no gradient": lambda run, model, _: (
+        model.bias.requires_grad_(False),
+        train(run, model, step=lambda loss: (run.step(loss), model.bias.data.mul_(0.9))),
+    ),
+    "the parameter phase is complex": lambda run, model, _: (
+        model.register_parameter("phase", nn.Parameter(torch.zeros(1, dtype=torch.complex64))),
+        train(run, model),
+    ),
     "2 parameters that the model lacks": lambda run, model, optimizer: (
         optimizer.add_param_group({"params": nn.Linear(1, 1).parameters()}),
         train(run, model),
@@ -131,6 +142,13 @@ def test_a_mistake_is_named(model, optimizer, message):
         MISTAKES[message](run, model, optimizer)
 
     assert message in str(raised.value)
+
+
+def test_sparse_gradients_are_refused():
+    model = nn.Embedding(30, 2, sparse=True)
+
+    with pytest.raises(ConfigError, match="sparse=False"):
+        train(elastic_train.join(model, torch.optim.SGD(model.parameters())), model, dataset=DATA.long())
 
 
 def test_wrong_arguments_of_join_are_named(model, optimizer):

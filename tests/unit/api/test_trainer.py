@@ -60,8 +60,8 @@ def test_it_trains_and_logs_as_transformers_does(tmp_path, task):
 
     torch.testing.assert_close(ours.model.state_dict(), theirs.model.state_dict(), atol=1e-5, rtol=0)
     own_rates, rates = (
-        [(entry["step"], entry["learning_rate"]) for entry in trainer.state.log_history if "loss" in entry]
-        for trainer in (ours, theirs)
+        [(entry["step"], entry["learning_rate"], round(entry["epoch"], 6)) for entry in history if "loss" in entry]
+        for history in (ours.state.log_history, theirs.state.log_history)
     )
     assert own_rates == rates
     assert steps.ended == [1, 2, 3, 4, 5, 6]
@@ -73,3 +73,10 @@ def test_its_own_resume_is_refused(tmp_path):
 
     with pytest.raises(elastic_train.ConfigError, match="--auto_resume"):
         trainer.train(resume_from_checkpoint=True)
+
+
+def test_what_depends_on_the_evaluations_of_one_process_is_refused(tmp_path):
+    trainer = make_trainer(elastic_train.Trainer, regression, tmp_path, load_best_model_at_end=True)
+
+    with pytest.raises(elastic_train.ConfigError, match="neither load_best_model_at_end nor early stopping"):
+        trainer.train()

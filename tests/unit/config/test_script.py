@@ -50,7 +50,8 @@ def test_the_config_in_a_run_s_folder_loads_as_it_was(tmp_path, flags):
     config = load(**flags).config
     (stored := tmp_path / "config.toml").write_text(to_toml(config))
 
-    assert load_config(stored, {}, {}).config == config
+    loaded = load_config(stored, {}, {})
+    assert (loaded.config, [note for note in loaded.notes if "not in force" in note]) == (config, [])
 
 
 def test_a_script_needs_the_length_of_its_run():

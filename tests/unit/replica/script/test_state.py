@@ -1,5 +1,5 @@
 import copy
-from collections import Counter, OrderedDict
+from collections import Counter, OrderedDict, defaultdict
 
 import numpy as np
 import pytest
@@ -25,6 +25,10 @@ VALUES = st.recursive(
 )
 
 
+def state_of(objects):
+    return ScriptState(objects, torch.device("cpu"))
+
+
 def described(value):
     """Return what is equal only for the same types and values."""
     if isinstance(value, dict):
@@ -41,7 +45,7 @@ def described(value):
 def test_fuzz_a_value_arrives_as_it_was(way, value):
     sent, received = {"value": value}, {"stale": 1}
 
-    ScriptState({"a": received}).load(getattr(ScriptState({"a": sent}), way)())
+    state_of({"a": received}).load(getattr(state_of({"a": sent}), way)())
 
     assert described(received) == described(sent)
 
@@ -50,9 +54,10 @@ def test_the_states_of_random_generators_and_of_a_module_arrive():
     norm, generator = torch.nn.BatchNorm1d(2), np.random.default_rng(1)
     norm(torch.randn(5, 2))
     sent = {"numpy": generator.bit_generator.state, "torch": torch.get_rng_state(), "counts": Counter("aab")}
+    sent["recent"] = OrderedDict(b=1, a=2)
     other_norm, received = torch.nn.BatchNorm1d(2), {}
 
-    ScriptState({"norm": other_norm, "rest": received}).load(ScriptState({"norm": norm, "rest": sent}).export())
+    state_of({"norm": other_norm, "rest": received}).load(state_of({"norm": norm, "rest": sent}).export())
 
     assert described(received) == described(sent)
     torch.testing.assert_close(other_norm.state_dict(), norm.state_dict(), rtol=0, atol=0)
@@ -60,7 +65,7 @@ def test_the_states_of_random_generators_and_of_a_module_arrive():
 
 def test_an_export_is_not_changed_by_later_steps():
     kept = {"mean": torch.zeros(3)}
-    state = ScriptState({"kept": kept})
+    state = state_of({"kept": kept})
     exported = state.export()
     for _ in range(2):
         kept["mean"] += 1
@@ -94,7 +99,7 @@ def test_a_schedule_of_torch_goes_on_where_its_donor_is(name):
             yield schedule.optimizer.param_groups[0]["lr"]
 
     *_, optimizers[1].param_groups[0]["lr"] = rates(donor, 4)
-    ScriptState({"schedule": joiner}).load(ScriptState({"schedule": donor}).export())
+    state_of({"schedule": joiner}).load(state_of({"schedule": donor}).export())
 
     assert list(rates(joiner, 6)) == list(rates(donor, 6))
 
@@ -105,18 +110,28 @@ def test_a_schedule_of_torch_goes_on_where_its_donor_is(name):
         (7, "state is a int, which a restarted replica cannot get: pass an object with state_dict"),
         ({"hooks": [1, print]}, r"state\['hooks'\]\[1\] is a builtin_function_or_method, .* nothing is unpickled"),
         (OrderedDict(words=np.array(["a", "b"])), r"state\['words'\] is a ndarray"),
+        ({"counts": defaultdict(int)}, r"state\['counts'\] is a defaultdict"),
         ({copy.Error(): 1}, "state is a Error"),
     ],
 )
 def test_what_cannot_be_carried_is_named_by_its_path(value, message):
     with pytest.raises(ConfigError, match=message):
-        ScriptState({"state": value})
+        state_of({"state": value})
 
 
 def test_the_state_of_another_script_is_refused_before_anything_is_loaded():
     own = {"steps": 1}
 
     with pytest.raises(StateMismatch, match="only one of this script and the run so far has average and schedule"):
-        ScriptState({"own": own, "average": {}}).load(ScriptState({"own": {}, "schedule": {}}).export())
+        state_of({"own": own, "average": {}}).load(state_of({"own": {}, "schedule": {}}).export())
 
     assert own == {"steps": 1}
+
+
+def test_a_tensor_that_the_joiner_has_not_made_yet_goes_to_its_device():
+    sent = state_of({"kept": {"host": torch.zeros(2), "device": torch.zeros(2, device="meta")}}).tensors()
+    sent["kept['device']"], received = torch.zeros(2), {}
+
+    ScriptState({"kept": received}, torch.device("meta")).load(sent)
+
+    assert {name: tensor.device.type for name, tensor in received.items()} == {"host": "cpu", "device": "meta"}
