@@ -1,15 +1,19 @@
 """``elastic-train launch``: a script's own loop through kills, resizing and resumes, against a plain loop."""
 
+import json
 import signal
+import subprocess
+import sys
 import textwrap
 from pathlib import Path
 
+import psutil
 import pytest
 import torch
 from safetensors.torch import load_file
 
 from elastic_train.events import read_all
-from scripts.testbed.launched_run import ROOT
+from scripts.testbed.launched_run import ROOT, process_of_rank
 from tests.support import own_loop
 from tests.support.event_logs import check_invariants, named
 from tests.support.whole_runs import as_flags, check_samples
@@ -86,6 +90,61 @@ def test_replicas_of_two_ranks_survive_a_kill_and_a_resume(launch, tmp_path, wra
     assert (saved["tensors"]["seen"] - expected).abs().max() < 0.2 < expected.min() / 2
     saved["tensors"]["seen"] = expected
     assert_as_plain_loop(saved, 150, 8 * own_loop.BATCH)
+
+
+@pytest.mark.slow
+def test_a_fence_a_hang_a_move_and_a_shorter_run_leave_those_weights_too(launch, tmp_path):
+    settings = {**PACED, "scheduler.kind": "process", "faults.at": '["0.0@5:nan", "0.0@40:hang"]'}
+    settings |= {"recovery.silence_timeout_s": 6, "checkpoint.enable": "true", "checkpoint.interval": 100}
+    settings |= {"checkpoint.keep_latest_k": 0, "alerts.command": json.dumps(["tee", "-a", str(tmp_path / "alerts")])}
+    run = start(launch, tmp_path, 100_000, settings)
+    run.wait_for_event("joined", END_S, lambda event: event["incarnation"] == 1)
+    assert run.command("drain", "--replica", "1").returncode == 0
+    run.wait_for_event("joined", END_S, lambda event: event["replica"] == 1)
+    run.wait_for_event("checkpoint_saved", END_S)
+    assert run.command("set", "--training.steps", str(run.metrics()[-1]["step"] + 200)).returncode == 0
+
+    assert run.wait(END_S) == 0, run.tail()
+
+    check_invariants(run)
+    assert [event["replica"] for event in named(run, "fenced")] == [0]
+    assert [event["cause"] for event in named(run, "failure_detected", replica=0)] == ["hang"]
+    assert "succeeded" in (tmp_path / "alerts").read_text()
+    saved = torch.load(tmp_path / "out.pt")
+    assert saved["steps"] == named(run, "run_finished")[0]["inner_step"] < 100_000
+    assert run.command("export", "--step", "100", "--out", str(tmp_path / "exported")).returncode == 0
+    exported = load_file(tmp_path / "exported" / "model.safetensors")
+    for steps, tensors in ((saved["steps"], saved["tensors"]), (100, exported)):
+        expected = own_loop.plain_loop(steps, 2 * own_loop.BATCH, planned_steps=100_000)
+        torch.testing.assert_close(tensors["head.weight"], expected["head.weight"], atol=1e-4, rtol=0)
+
+
+@pytest.mark.slow
+def test_a_replica_for_which_no_sample_is_left_keeps_up_with_two_optimizers(launch, tmp_path):
+    (script := tmp_path / "train.py").write_text(
+        textwrap.dedent("""
+            import sys, torch, elastic_train
+            torch.manual_seed(0)
+            model, data = torch.nn.Linear(3, 1), torch.randn(64, 3)
+            optimizers = [torch.optim.SGD([model.weight], 0.001, 0.9), torch.optim.Adam([model.bias])]
+            with elastic_train.join(model, optimizers, steps=300) as run:
+                for batch in run.batches(data, 1):
+                    optimizers[1].param_groups[0]["lr"] = 0.01 / run.step_number
+                    (loss := (model(batch) - 1).square().mean()).backward()
+                    run.step(loss)
+                torch.save(model.state_dict(), sys.argv[1])
+        """)
+    )
+    settings = {**PACED, "training.steps": 300, "orchestrator.replicas": 1, "orchestrator.max_replicas": 2}
+    run = launch(str(script), *as_flags(settings), arguments=(str(tmp_path / "out.pt"),))
+    run.wait_for_event("first_step", END_S)
+    scale(run, 2)
+    run.wait_for_event("joined", END_S)
+    psutil.Process(process_of_rank(run.events(), 0, 0).pid).kill()
+    subprocess.run([sys.executable, script, tmp_path / "alone.pt"], check=True, timeout=END_S)
+
+    torch.testing.assert_close(results(run, tmp_path), torch.load(tmp_path / "alone.pt"))
+    assert named(run, "failure_detected") and not named(run, "run_restored")
 
 
 def test_diloco_heals_a_script_and_keeps_its_schedule_at_the_run_s_step(launch, tmp_path):

@@ -78,11 +78,11 @@ def results_of(model, average):
     return {name: (t.full_tensor() if isinstance(t, DTensor) else t).cpu() for name, t in tensors.items()}
 
 
-def plain_loop(steps, step_samples):
+def plain_loop(steps, step_samples, planned_steps=None):
     """Return the results of one process that trains each step in one batch."""
     torch.manual_seed(0)
     model, dataset = Model(), make_dataset()
-    (optimizer, schedule), average = make_optimizer(model, steps), Average(model)
+    (optimizer, schedule), average = make_optimizer(model, planned_steps or steps), Average(model)
     for step in range(steps):
         inputs, labels = dataset[indices_at(range(step * step_samples, (step + 1) * step_samples), SAMPLES, 0)]
         (summed_loss(model, inputs, labels) / (labels != MASKED).sum()).backward()
