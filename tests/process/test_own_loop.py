@@ -144,7 +144,7 @@ def test_a_replica_for_which_no_sample_is_left_keeps_up_with_two_optimizers(laun
     subprocess.run([sys.executable, script, tmp_path / "alone.pt"], check=True, timeout=END_S)
 
     torch.testing.assert_close(results(run, tmp_path), torch.load(tmp_path / "alone.pt"))
-    assert named(run, "failure_detected") and not named(run, "run_restored")
+    assert (len(named(run, "failure_detected")), named(run, "run_restored")) == (1, [])
 
 
 def test_diloco_heals_a_script_and_keeps_its_schedule_at_the_run_s_step(launch, tmp_path):
