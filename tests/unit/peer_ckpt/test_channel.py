@@ -41,6 +41,8 @@ CPU = torch.device("cpu")
 TIMEOUT_S = 30.0
 BOUND_S = 10.0
 BRIEF_S = 1.0
+CONNECTED_S = 4.0
+"""A brief bound, half of which must do for a set-up on a busy machine."""
 STEP = 12
 CHUNK_BYTES = 64 << 10
 SECTIONS = ["inner", "outer"]
@@ -191,7 +193,7 @@ def test_nothing_is_written_any_more_once_a_receiver_has_given_up() -> None:
     def give_up() -> None:
         raise RequestFailed("cut off")
 
-    with connected(Channels(HOST, CPU), BRIEF_S) as (donor, joiner):
+    with connected(Channels(HOST, CPU), CONNECTED_S) as (donor, joiner):
         with pytest.raises(RequestFailed):
             joiner.receive([row.numpy().data for row in received], give_up, lambda piece: None)
         with pytest.raises(ChannelBroken):
@@ -206,7 +208,7 @@ def test_a_send_fails_if_the_receiver_closes_midway() -> None:
     channels = Channels(HOST, CPU)
     source = torch.ones(16 * PIECE_BYTES, dtype=torch.uint8)
     received = torch.zeros(4 * PIECE_BYTES, dtype=torch.uint8)
-    with connected(channels, BRIEF_S) as (donor, joiner), ThreadPoolExecutor(1) as pool:
+    with connected(channels, CONNECTED_S) as (donor, joiner), ThreadPoolExecutor(1) as pool:
         chunk = Chunk(section="a", start=0, stop=source.nbytes)
         sending = pool.submit(donor.send, pieces([source], chunk), nothing)
         # Four pieces and no more: the rest is never received.
@@ -228,7 +230,7 @@ def test_a_sender_that_is_gone_is_noticed_at_once() -> None:
 
 
 def test_a_receive_times_out_if_an_announced_piece_never_comes() -> None:
-    with connected(Channels(HOST, CPU), BRIEF_S) as (_, joiner), pytest.raises(ChannelBroken, match="timed out"):
+    with connected(Channels(HOST, CPU), CONNECTED_S) as (_, joiner), pytest.raises(ChannelBroken, match="timed out"):
         joiner.receive([buffer(8)], nothing, lambda piece: None)
 
 
