@@ -25,7 +25,7 @@ def train_or_slip(self, micro_batch, train=GradientAdapter.train, steps=[2, 4, 4
     result, step = (yield from train(self, micro_batch)), self._state.counters.step
     if self._context.incarnation.slot == 2 and micro_batch == (2, 0) and step in steps:
         steps.remove(step)
-        local(next(self._state.model_parts[0].parameters()).grad).fill_(float("nan"))
+        next(self._state.model_parts[0].parameters()).grad.fill_(float("nan"))
     return result
 
 GradientAdapter.train = train_or_slip
