@@ -43,7 +43,6 @@ COMMANDS = {
     "gradients": "bench_quality kills",
     "continuing": "bench_continuing --replicas 2 --intervals 4 --held_out 8192 --rates 1.5e-3,3e-3,6e-3,1.2e-2",
     "start": "bench_start",
-    "imports": "bench_start --no_clone",
     "picture": "bench_picture --replicas 2 --scale 80 6 --scale 280 3 --steps 400 --every_s 12 --seed 1 "
     "--picture kills.png -- --diloco.averaging gradients --training.local_batch_size 3 --debug.min_step_s 0.2 "
     "--recovery.forgive_after_s 5",

@@ -13,7 +13,7 @@ from scripts.measure.benchmarks import Result
 from scripts.reference.markdown import table
 
 Figures = Mapping[str, Any]
-"""The figures of each benchmark by its name, and under "hardware" what each ran on."""
+"""The figures of each benchmark by its name."""
 
 _BLOCK = re.compile(r"<!-- measured: (\w+) -->\n.*?<!-- end -->", re.DOTALL)
 _LEARNERS = {
@@ -52,7 +52,6 @@ _ARMS = {
 def with_figures(page: str, results: Mapping[str, Result]) -> str:
     """Return a page with the present text between each ``<!-- measured: NAME -->`` and its ``<!-- end -->``."""
     figures = {name: result["figures"] for name, result in results.items()}
-    figures["hardware"] = {name: result["hardware"] for name, result in results.items()}
 
     def block(match: re.Match[str]) -> str:
         text = _conditions(results) if match[1] == "conditions" else _BLOCKS[match[1]](figures)
@@ -415,17 +414,15 @@ def _store(figures: Figures) -> str:
 
 
 def _start(figures: Figures) -> str:
-    start, imports = figures["start"], figures["imports"]
+    start = figures["start"]
     return (
         f"In a fresh clone `make run` takes {start['make_run_s']:.0f} s (`start`). Of that, {start['install_s']:.0f} s "
         f"go into installing {start['installed_gb']} GB of packages, with torch {start['torch']}, and preparing the "
         "data. Expect more if your downloads are slow, or if you install PyPI's torch with its CUDA libraries.\n\n"
         "Once all is installed, `elastic-train run llama3_debug` finishes its first training step "
-        f"{start['start_s']:.1f} s after you enter the command (the median of {len(start['starts_s'])} starts). The "
+        f"{start['start_s']:.1f} s after you enter the command (the median of {len(start['starts_s'])} starts). "
+        f"Much of that goes into imports: torchtitan's trainer and nothing else takes {start['import_s']:.1f} s. The "
         "very first start also compiles the CPU kernels of the sync, unless `make` did so when it installed."
-        f"\n\nMuch of a start goes into imports (`imports`). On a machine with {figures['hardware']['imports']}, the "
-        f"first step ends after {imports['start_s']:.1f} s. Importing torchtitan's trainer and nothing else takes "
-        f"{imports['import_s']:.1f} s there."
     )
 
 
