@@ -356,7 +356,7 @@ def _device(figures: Figures) -> str:
     diloco, gradients, memory = figures["device"]["diloco"], figures["device"]["gradients"], figures["host_memory"]
     counted = {
         "a DiLoCo sync of four replicas, with its snapshot": diloco["sync"],
-        "a step between two such syncs, which is torchtitan's own": diloco["step"],
+        "a step between two such syncs": diloco["step"],
         "a step of four micro-batches with averaged gradients": gradients["step"],
         "the hash of weights and optimizer state, which averaged gradients compare": gradients["state_hash"],
     }
