@@ -143,6 +143,7 @@ def test_an_8b_rank_compiles_for_an_h100_once_and_stays_within_the_dry_runs_memo
     first, restarted = figures["compiler"], figures["after_restart"]
     assert min(first["graphs_compiled"], first["kernels_compiled"], restarted["kernels_loaded"]) > 0
     assert (restarted["graphs_compiled"], restarted["kernels_compiled"]) == (0, 0)
+    assert figures["step"]["waits"] == 0
     assert 0.8 < figures["peak_bytes"]["reserved"] / figures["peak_bytes"]["estimated"] <= 1
 
 
