@@ -102,11 +102,11 @@ class Rates:
 
 
 MEASURED = Rates(
-    pseudo_gradient=0.29,
-    gloo=1.45,
-    codecs={"none": 0.0, "bf16": 0.59, "int8": 0.61, "int4": 0.69},
-    outer_step=0.62,
-    new_parameters=0.16,
+    pseudo_gradient=1.53,
+    gloo=3.43,
+    codecs={"none": 0.0, "bf16": 2.2, "int8": 2.97, "int4": 3.51},
+    outer_step=2.94,
+    new_parameters=1.23,
 )
 """The ``rates`` of the benchmark ``sync`` in docs/measurements.json, which names the processor."""
 MEASURED_GRADIENTS = replace(MEASURED, outer_step=0.0)
