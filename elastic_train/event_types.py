@@ -489,6 +489,8 @@ _SYNC = {
             "samples": "of the script's own dataset",
             "batch_size": "of one rank",
             "accumulate": "batches of one rank in a step",
+            "unit": "as in `run_started`, if the script's data is counted in batches",
+            "data_digest": "a hash of some of the script's own data",
             "step_tokens": "as in `run_started`",
             "tokens": "as in `run_started`; of a restarted replica, it is not read",
         },

@@ -373,6 +373,7 @@ _NAMES_BY_CHECK: Mapping[Check, str] = {
     lambda value: isinstance(value, bool): "standby out_of_memory resumable cached ok goes_back",
     _is_text: "event name run_dir text address cause signal error path request kind status from to traceback stacks "
     "host record what reason level outcome source point spec config_digest anchor_hash state_hash checkpoint "
+    "data_digest "
     "model data weights held_out_data held_out_key mixture archive device version hardware than unit script",
     _list_of(_is_troubled_host): "troubled_hosts",
     _list_of(_is_loss_point): "evaluations intervals",

@@ -22,6 +22,7 @@ from elastic_train.diloco.engine import Passes
 from elastic_train.diloco.gradients.shares import MicroBatch
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.replica.incarnation import TrainResult
+from elastic_train.replica.script.data import ScriptData
 from elastic_train.replica.script.state import ScriptState
 from elastic_train.replica.script.step import ScriptStep, run_evaluation
 from elastic_train.replica.steps import Pass, Steps
@@ -134,17 +135,15 @@ class ScriptRun:
     @property
     def epoch(self) -> int:
         """How often the steps so far have gone through the whole dataset."""
-        return self.samples // self._parts.samples if self._parts and self._parts.samples else 0
+        return self.samples // self._parts.data.samples if self._parts and self._parts.data.samples else 0
 
     @property
     def is_first(self) -> bool:
         """True on one process of the run, in place of ``rank == 0``. When its replica fails, another takes over."""
         if self._is_left and sys.exception() is None:
             self._end_after_break()
-        if self._trainer is not None:
-            return self._trainer.is_first
         if self._thread is not None:
-            return self._thread.services.is_first
+            return self._thread.is_first
         return not dist.is_initialized() or dist.get_rank() == 0
 
     def batches(
@@ -275,16 +274,15 @@ class ScriptRun:
         else:
             from elastic_train.replica.script.trainer import ScriptTrainer, join_ranks
 
+            thread.enter_stage(thread.given_steps or self._length or 1)
             group = join_ranks()
         self._parts = parts = ScriptStep(
             self._model,
             self._optimizers,
             self.state,
-            batch_size=batch_size,
-            accumulate=accumulate,
+            data=ScriptData(batch_size, accumulate, samples),
             clip=self._clip,
-            samples=samples,
-            gather_int=group.gather_int if group else lambda value: [value],
+            group=group,
             as_release_0_4=thread is not None and thread.services.incarnation.gradients_as_release_0_4,
         )
         # Also alone, so that a mistake shows before the first launch.
@@ -299,7 +297,7 @@ class ScriptRun:
         """Stand for the training loop, with the batches that one replica of these ranks would get."""
         pass_samples = parts.divisible_rows * ranks
         self._step_samples = step_samples = pass_samples * parts.passes
-        self._length = length = self._length or -(-parts.samples // step_samples)
+        self._length = length = self._length or -(-parts.data.samples // step_samples)
 
         def batch_at(first: int) -> Batch:
             places = torch.arange(first + rank, first + pass_samples, ranks)

@@ -1,9 +1,12 @@
 """A user's own training loop on a rank (``elastic-train launch``). ``api.script`` has what the script calls.
 
 - ``sources``: finds the script's files, and runs them on a host
-- ``thread``: runs the script beside the rank's actor, and passes its output on
+- ``process``: gives the script the rank's process, as torchrun would
+- ``thread``: lets the script take turns with the rank's actor, and passes its output on
+- ``stages``: the script's loops that the run has finished already
 - ``trainer``: connects the script to the training loop
 - ``step``: what a step does around the script's passes
+- ``data``: its data, and what the replicas must agree on in it
 - ``model``: the tensors of its model that the replicas keep equal
 - ``optimizers``: its optimizers' moments and learning rates
 - ``state``: its other state, as tensors

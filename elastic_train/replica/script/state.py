@@ -53,6 +53,10 @@ class ScriptState:
         padded = text.ljust(max(_LEAST_JSON_BYTES, 1 << len(text).bit_length()))
         return {_JSON: torch.frombuffer(bytearray(padded), dtype=torch.uint8), **tensors}
 
+    def find_problem(self) -> str:
+        """Return why a part of the state cannot be carried any more; empty if all can. Call it after each step."""
+        return ""
+
     def plain_values(self) -> bytes:
         """Return all but the tensors, to compare it."""
         return self.tensors()[_JSON].numpy().tobytes()

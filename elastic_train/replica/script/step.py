@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -23,7 +22,9 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from elastic_train.config import ConfigError
 from elastic_train.data.own_dataset import seed_generators
 from elastic_train.diloco.gradients.hooks import Clipping, PassResult
+from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.replica.gradient_use import GradientUse
+from elastic_train.replica.script.data import ScriptData
 from elastic_train.replica.script.model import SharedModel
 from elastic_train.replica.script.optimizers import ScriptOptimizers, as_tallies, mean_settings
 from elastic_train.replica.steps import StepResult
@@ -47,22 +48,19 @@ class ScriptStep:
         optimizers: Sequence[torch.optim.Optimizer],
         state: Mapping[str, Any],
         *,
-        batch_size: int,
-        accumulate: int,
+        data: ScriptData,
         clip: float | None,
-        samples: int,
-        gather_int: Callable[[int], list[int]],
+        group: ReplicaGroup | None,
         as_release_0_4: bool = False,
     ) -> None:
         """
         Args:
-            samples: the length of the script's dataset.
-            gather_int: returns a number of each of the replica's ranks.
+            group: of the replica's ranks; None for a process that trains alone.
         """
         self.model = SharedModel(model)
         self.optimizers = ScriptOptimizers(optimizers, self.model)
-        self.passes, self.divisible_rows = accumulate, batch_size
-        self._ranks = len(gather_int(0))
+        self.passes, self.divisible_rows = data.passes, data.divisible_rows
+        self._ranks = group.ranks if group else 1
         self.changes_finished_gradients = False
         """Whether DDP averages a gradient after autograd has reported it as finished."""
         for module in model.modules():
@@ -75,8 +73,8 @@ class ScriptStep:
         """Gets the loss and the gradient norm of each step for which ``is_logged`` holds."""
         self.is_logged: Callable[[], bool] = lambda: False
         self.note: Callable[[str], None] = lambda text: None
-        self.samples = samples
-        self._gather_int = gather_int
+        self.data = data
+        self._gather_int: Callable[[int], list[int]] = group.gather_int if group else lambda value: [value]
         self.optimizers.carry_numbers()
         self._all_parameters = list(self.model.parameters())
         self._parameters = [parameter for parameter in self._all_parameters if parameter.requires_grad]
@@ -166,7 +164,7 @@ class ScriptStep:
 
     def state_dict(self) -> dict[str, Any]:
         return {
-            "samples": self.samples,
+            **self.data.state_dict(),
             "steps_told": self._steps_told,
             "settings": self.optimizers.settings(),
             "buffers": {name: getattr(*place) for name, place in self.model.own_buffers.items()},
@@ -175,11 +173,7 @@ class ScriptStep:
 
     @torch.no_grad()
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        if state["samples"] != self.samples:
-            raise ConfigError(
-                f"the script's dataset has {self.samples:,} samples here, and had {state['samples']:,} in the run so "
-                "far: give every replica and every resume the same data"
-            )
+        self.data.load_state_dict(state)
         self._steps_told, self.model.after_step = state["steps_told"], state["after_step"]
         # A peer or a checkpoint may have brought other values.
         self.model.forget_frozen()
@@ -190,7 +184,7 @@ class ScriptStep:
     # -- for the training loop
 
     def read(self, batches: Iterable[Batch]) -> list[list[Batch]]:
-        return [[batch] for batch in islice(batches, self.passes)]
+        return self.data.group(batches)
 
     def begin_step(self, by_pass: Sequence[Sequence[Batch]]) -> torch.Tensor:
         self._is_alone = True

@@ -7,7 +7,6 @@ thread serves the requests. All work on the model thus happens in the thread tha
 
 from __future__ import annotations
 
-import multiprocessing
 import sys
 import traceback
 from collections.abc import Callable
@@ -17,17 +16,15 @@ from typing import Any, ClassVar, NamedTuple, TextIO
 
 from elastic_train import runtime
 from elastic_train.config import ConfigError
-from elastic_train.data.own_dataset import seed_generators
 from elastic_train.futures import T
 from elastic_train.replica.incarnation import TrainEnd
 from elastic_train.replica.loop import TrainingLoop
 from elastic_train.replica.rank_services import RankServices
-from elastic_train.replica.script.sources import run_script
+from elastic_train.replica.script.process import start_script
+from elastic_train.replica.script.stages import FinishedStage
 from elastic_train.replica.script.trainer import ScriptTrainer
 from elastic_train.replica.steps import Steps
 
-_UNWIND_S = 2.0
-"""How long a script gets for its ``finally`` blocks when its replica is closed."""
 _LINES_AT_ONCE, _LINES_PER_S = 200, 1.0
 """What the run's log takes of the script's output."""
 _LONGEST_LINE = 1000
@@ -56,11 +53,10 @@ class ScriptThread:
         self._running: runtime.Future[Any] = runtime.Future()
         """Gets what the script next pauses with."""
         self._trainer: ScriptTrainer | None = None
-        self._has_ended = False
+        self._end = runtime.Event()
         self._errors = _Lines(sys.stderr, self._keep_error)
         self._last_error = ""
         self._allowance, self._allowance_at = float(_LINES_AT_ONCE), runtime.monotonic()
-        self._thread = runtime.Thread(target=self._run, name="script", daemon=True)
 
     # -- for the actor
 
@@ -72,7 +68,8 @@ class ScriptThread:
     def build(self) -> None:
         """Run the script until it asks for its first batch."""
         ScriptThread.current = self
-        self._thread.start()
+        sys.stdout, sys.stderr = _Lines(sys.stdout, self._pass_on), self._errors
+        start_script(self.services, self._on_end)
         self._running.result()
         if self._has_ended:
             raise ConfigError(
@@ -110,7 +107,8 @@ class ScriptThread:
             self.call(self.loop.close)
         if not self._has_ended:
             self._requests.put(_Request(_close_script, runtime.Future()))
-            self._thread.join(_UNWIND_S)
+            # The supervisor limits this wait.
+            self._end.wait()
 
     def traceback_of(self, error: BaseException) -> str:
         """Return an error's traceback from the script's first frame on."""
@@ -120,6 +118,25 @@ class ScriptThread:
         return "".join(traceback.format_exception(type(error), error, frames or error.__traceback__))
 
     # -- for the script
+
+    @property
+    def given_steps(self) -> int | None:
+        """The length that the user has given to each stage; None: the script decides."""
+        return self.services.incarnation.config.training.steps
+
+    @property
+    def first_step(self) -> int:
+        """The run's step after which the present stage begins."""
+        return 0
+
+    @property
+    def is_first(self) -> bool:
+        """As ``ScriptRun.is_first``, anywhere in the script."""
+        return self.services.is_first if self._trainer is None else self._trainer.is_first
+
+    def enter_stage(self, steps: int) -> FinishedStage | None:
+        """Wait until the run has come to the script's next stage, of so many steps. Return it if it is past that."""
+        return None
 
     def begin(self, trainer: ScriptTrainer) -> Steps:
         """Pause until the replica is to train."""
@@ -144,23 +161,18 @@ class ScriptThread:
     def _name(self) -> str:
         return Path(self._command[0]).name
 
-    def _run(self) -> None:
-        incarnation, failure = self.services.incarnation, None
-        # Monarch has chosen another way, by which a worker would run the script anew.
-        multiprocessing.set_start_method(None, force=True)
-        sys.stdout, sys.stderr = _Lines(sys.stdout, self._pass_on), self._errors
-        try:
-            # A script without a seed must build the same model in every replica.
-            seed_generators(incarnation.config.debug.seed or 0)
-            run_script(self._command, incarnation.code)
-        except SystemExit as end:
+    @property
+    def _has_ended(self) -> bool:
+        return self._end.is_set()
+
+    def _on_end(self, failure: BaseException | None) -> None:
+        if isinstance(end := failure, SystemExit):
+            failure = None
             if end.code not in (None, 0):
                 said = self._last_error if isinstance(end.code, int) else str(end.code)
                 kind = ConfigError if self._trainer is None else RuntimeError
                 failure = kind(f"{self._name} has exited with an error{said and ': '}{said}")
-        except BaseException as error:
-            failure = error  # type: ignore[assignment]
-        self._has_ended = True
+        self._end.set()
         if not self._running.done():
             self._running.set_result(None) if failure is None else self._running.set_exception(failure)
 

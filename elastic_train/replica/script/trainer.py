@@ -99,7 +99,7 @@ class ScriptTrainer:
         device = step_parts.model.device
         self.context = context = services.make_context(device, replica_group)
         incarnation = context.incarnation
-        loader = training_loader(config, incarnation.data, slot=incarnation.slot, dataset_size=step_parts.samples)
+        loader = training_loader(config, incarnation.data, slot=incarnation.slot, dataset_size=step_parts.data.samples)
         self.state = TrainingState(
             model_parts=[step_parts.model],
             optimizers=step_parts.optimizers,
@@ -190,7 +190,7 @@ class ScriptTrainer:
             "script_joined",
             parameters=sum(parameter.numel() for parameter in parameters),
             trained_parameters=sum(parameter.numel() for parameter in parameters if parameter.requires_grad),
-            samples=parts.samples or None,
+            samples=parts.data.samples or None,
             batch_size=parts.divisible_rows,
             accumulate=parts.passes,
             step_tokens=to_come[0].step_tokens if to_come else 0,
