@@ -90,6 +90,12 @@ class RunContext:
             self.log.emit("note", text=text)
 
     @property
+    def reached_step(self) -> int:
+        """The step of the newest commit that the log has of the present run attempt."""
+        run_attempt = self.run_attempt
+        return self.changes.committed.schedule.start(max([run_attempt.stored_step, *run_attempt.outer_steps.values()]))
+
+    @property
     def faulty_hosts(self) -> set[str]:
         """The hosts on which a device or an update has failed."""
         causes = NEEDS_ANOTHER_HOST - {"host_lost"}

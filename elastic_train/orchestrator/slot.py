@@ -490,6 +490,7 @@ class ReplicaSlot:
             slot=self.slot,
             number=number,
             joining=run_attempt.barrier.is_open,
+            reached_step=run.reached_step if run_attempt.barrier.is_open else 0,
             lighthouse=run.lighthouse,
             hosts=tuple(host.address for host in allocation.hosts),
             host_names=tuple(allocation.host_names),

@@ -57,6 +57,8 @@ class Incarnation:
     """0 for the first start."""
     joining: bool
     """Whether it starts after the start barrier opened. Then only a donor can provide its state."""
+    reached_step: int = 0
+    """For a joiner: the run's step, as far as the controller knew it when it described this incarnation."""
     lighthouse: str
     """Address, ``http://host:port``. Ranks connect to ``lighthouse_for_ranks``."""
     hosts: tuple[str, ...]
