@@ -18,6 +18,10 @@ from elastic_train.storage.relay import Relay
 
 _FORMAT = "%(asctime)s %(levelname).1s %(name)s: %(message)s"
 
+HASH_SEED_VARIABLE = "PYTHONHASHSEED"
+ALLOCATOR_VARIABLES = ("PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_HIP_ALLOC_CONF")
+DEFAULT_ALLOCATOR = "expandable_segments:True"
+
 _RESOLVER_VARIABLE = "RES_OPTIONS"
 _SHORT_TIMEOUT = "timeout:1 attempts:2"
 """Options as in resolv.conf(5). One second per attempt is the minimum."""
@@ -183,6 +187,15 @@ def nccl_variables(replica: str, environ: Mapping[str, str] = os.environ) -> dic
         "NCCL_RUNTIME_CONNECT": "0",
     }
     return {name: environ.get(name, default) for name, default in defaults.items()}
+
+
+def hash_seed(environ: Mapping[str, str] = os.environ) -> str:
+    """Return the hash seed for the ranks of a script: the user's, if that is a number.
+
+    The order of a set of strings depends on it. A script may number its classes or its words in that order.
+    """
+    seed = environ.get(HASH_SEED_VARIABLE, "")
+    return seed if seed.isdecimal() else "0"
 
 
 def raise_open_file_limit() -> None:

@@ -12,9 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import aiohttp
 import httpx
-import huggingface_hub
 import requests
-from huggingface_hub.errors import HfHubHTTPError, RepositoryNotFoundError
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data import read_monitor
@@ -89,6 +87,9 @@ def revision_of(dataset: str, key: str = "training.dataset") -> str:
     Raises:
         EnvironmentProblem: the hub has no such dataset for this user.
     """
+    import huggingface_hub
+    from huggingface_hub.errors import HfHubHTTPError, RepositoryNotFoundError
+
     if huggingface_hub.is_offline_mode():
         return ""
     for attempt in range(_REVISION_ATTEMPTS):
@@ -163,6 +164,8 @@ def read_in_helper(parent: Parent, dataset: str, selection: Selection, revision:
 
 def listing_of(dataset: str, selection: Selection, revision: str) -> tuple[tuple[str, bytes], ...]:
     """Return the answers that opening a dataset needs (``hub_answers``); none if the hub does not give them."""
+    import huggingface_hub
+
     if huggingface_hub.is_offline_mode():
         return ()
     function = f"{__name__}:list_in_helper"
@@ -212,6 +215,8 @@ def _transient(error: BaseException) -> BaseException | None:
 
     ``datasets`` reports a hub that is down as a missing file, so the whole chain counts.
     """
+    import huggingface_hub
+
     if huggingface_hub.is_offline_mode() or has_bad_certificate(error):
         return None
     errors = list(error_chain(error))

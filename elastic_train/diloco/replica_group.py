@@ -52,8 +52,8 @@ class ReplicaGroup:
     """
 
     def __init__(self, timeout_s: float) -> None:
-        self.rank = dist.get_rank()
-        self.ranks = dist.get_world_size()
+        # A script of one rank need not have set up torch.distributed.
+        self.rank, self.ranks = (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)
         # Even an unused gloo group wakes a thread a hundred times a second.
         group = dist.new_group(backend="gloo", timeout=timedelta(seconds=timeout_s)) if self.ranks > 1 else None
         self._group = cast("dist.ProcessGroup | None", group)

@@ -12,11 +12,11 @@ from importlib.metadata import version
 from pathlib import Path
 
 from elastic_train.config import EnvironmentProblem
+from elastic_train.process_setup import ALLOCATOR_VARIABLES, DEFAULT_ALLOCATOR
 from elastic_train.storage.optional_file import read_or_empty
 
 _NVIDIA_DEVICES = "nvidia[0-9]*"
 _NVIDIA = "CUDA_VISIBLE_DEVICES"
-_ALLOCATOR_VARIABLES = ("PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_HIP_ALLOC_CONF")
 _ROCR = "ROCR_VISIBLE_DEVICES"
 _AMD_NODES = Path("/sys/class/kfd/kfd/topology/nodes")
 
@@ -41,8 +41,8 @@ class Accelerators:
         Expandable segments fragment less. On ROCm they are new, and reported to hang (pytorch/pytorch#192259).
         """
         is_nvidia = bool(self.ids) and self.variable == _NVIDIA
-        is_set = any(name in environ for name in _ALLOCATOR_VARIABLES)
-        return {_ALLOCATOR_VARIABLES[0]: "expandable_segments:True"} if is_nvidia and not is_set else {}
+        is_set = any(name in environ for name in ALLOCATOR_VARIABLES)
+        return {ALLOCATOR_VARIABLES[0]: DEFAULT_ALLOCATOR} if is_nvidia and not is_set else {}
 
     def suffice_for(self, procs: int) -> bool:
         """Return whether each of so many processes gets one. On a machine without any, they train on the CPU."""

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from datetime import timedelta
 from typing import Any
 
+import torch
 import torch.distributed as dist
 
 from elastic_train import runtime
@@ -14,8 +15,10 @@ from elastic_train.config import ConfigError, RunConfig
 from elastic_train.config.model.parameter_count import total
 from elastic_train.config.model.schema import is_wrapped, shape_of
 from elastic_train.device import detect
+from elastic_train.events import EventWriter
 from elastic_train.exchange.store import open_store
 from elastic_train.process_setup import nccl_variables, raise_open_file_limit
+from elastic_train.replica.accelerator_checks import FREE_WITHIN_S, MemoryNeed
 from elastic_train.replica.compilation.cache import compiles
 from elastic_train.replica.incarnation import Incarnation
 from elastic_train.replica.rank_context import RankContext
@@ -44,8 +47,29 @@ def set_environment(incarnation: Incarnation) -> None:
     config = incarnation.config
     if config.diloco.backend == "nccl":
         os.environ.update(nccl_variables(f"{incarnation.host}-replica-{incarnation.slot}"))
-    # torchtitan warns unless the rank with the pipeline's loss keeps its log. All ranks keep theirs.
-    os.environ.setdefault("LOG_RANK", ",".join(map(str, range(config.orchestrator.procs_per_replica))))
+    if not config.job.script:
+        # torchtitan warns unless the rank with the pipeline's loss keeps its log. All ranks keep theirs.
+        os.environ.setdefault("LOG_RANK", ",".join(map(str, range(config.orchestrator.procs_per_replica))))
+
+
+def await_free_memory(incarnation: Incarnation, rank: int, events: EventWriter) -> None:
+    """Wait until the accelerator has the memory that this rank's last incarnation took.
+
+    A script's rank waits only when the script starts CUDA. If CUDA ran before, torch would choose no device for it.
+    """
+
+    def free_bytes() -> int:
+        # A script may have hidden the devices of the other ranks.
+        return torch.cuda.mem_get_info(min(rank - incarnation.ranks.start, torch.cuda.device_count() - 1))[0]
+
+    def wait() -> None:
+        if not MemoryNeed(incarnation.memory_need_file(rank)).wait(free_bytes):
+            events.emit("note", text=f"the accelerator's memory is still in use after {FREE_WITHIN_S:g} s; going on")
+
+    if incarnation.config.job.script:
+        torch.cuda._lazy_call(wait)  # type: ignore[no-untyped-call]
+    else:
+        wait()
 
 
 def check_vocabulary(title: str, *, tokenizer_size: int, model_size: int) -> None:

@@ -18,9 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import httpx
-import huggingface_hub
 import xxhash
-from huggingface_hub.utils import _http
 
 from elastic_train.data.host_cache.folder import cache_folder, close_cache, hold_lock
 from elastic_train.storage.atomic_file import flush, write_atomically
@@ -38,6 +36,9 @@ used: dict[str, bytes] = {}
 @cache
 def install() -> None:
     """Let all requests of this process to the hub pass through this module."""
+    import huggingface_hub
+    from huggingface_hub.utils import _http
+
     # The user's own code may have set one, for a proxy.
     make_plain = _http._GLOBAL_CLIENT_FACTORY
 

@@ -13,9 +13,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 from itertools import accumulate, islice, pairwise
-from typing import Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
-import datasets
 import numpy as np
 import pyarrow as pa
 
@@ -26,6 +25,11 @@ from elastic_train.data.position import ShardPosition
 from elastic_train.data.selection import TEXT_COLUMN
 from elastic_train.data.shuffle import permutation, shuffle_key, shuffled
 from elastic_train.data.sources import DataError, Source
+
+if TYPE_CHECKING:
+    import datasets
+
+    AnyDataset: TypeAlias = datasets.Dataset | datasets.IterableDataset
 
 logger = logging.getLogger(__name__)
 
@@ -40,7 +44,6 @@ _UNLUCKY_EPOCHS = 8
 """A shard may be dealt only empty files."""
 
 Record = dict[str, Any]
-AnyDataset: TypeAlias = datasets.Dataset | datasets.IterableDataset
 
 
 class Document(NamedTuple):
@@ -267,7 +270,10 @@ class Documents:
             patient: whether failed reads of a streamed dataset are retried (``hub.read_with_retries``).
         """
         self.virtual_shards = virtual_shards
+        import datasets
+
         self._data = data
+        self._is_stored = isinstance(data, datasets.Dataset)
         self._text = text or (lambda record: record.get(TEXT_COLUMN, record))
         self._reader = None if hub is None else hub.reader()
         self._is_raw = hub is None or not hub.renders
@@ -290,7 +296,7 @@ class Documents:
     @property
     def count(self) -> int | None:
         """The number of documents; None for a streamed dataset."""
-        return len(self._data) if isinstance(self._data, datasets.Dataset) else None
+        return len(self._data) if self._is_stored else None
 
     def _stream(self) -> _StreamedData:
         return _StreamedData(self._data, self._name, self._patient, self._is_raw)
@@ -314,7 +320,7 @@ class Documents:
 
     def shard(self, index: int) -> Shard:
         """Open one virtual shard, ``0 <= index < virtual_shards``."""
-        if isinstance(self._data, datasets.Dataset):
+        if self._is_stored:
             size, more = divmod(len(self._data), self.virtual_shards)
             first = index * size + min(index, more)
             return _StoredShard(self._data, range(first, first + size + (index < more)), self._document)
@@ -328,7 +334,7 @@ class Documents:
 
     def spread(self, count: int) -> list[Shard]:
         """Open up to ``count`` parts that begin evenly spread over the dataset. Those of a stream are single files."""
-        if isinstance(self._data, datasets.Dataset):
+        if self._is_stored:
             borders = [len(self._data) * number // count for number in range(count + 1)]
             return [_StoredShard(self._data, range(*border), self._document) for border in pairwise(borders)]
         data, files = self._stream(), self._data.num_shards

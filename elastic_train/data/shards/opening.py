@@ -11,9 +11,6 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-import datasets
-from datasets.exceptions import DatasetNotFoundError
-
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data.files.layouts import has_fields
 from elastic_train.data.files.token_files import TokenFiles
@@ -28,7 +25,7 @@ from elastic_train.data.hub import missing_dataset_message, open_stream, read_wi
 from elastic_train.data.position import ShardPosition
 from elastic_train.data.run_data import pin_source
 from elastic_train.data.shards.balanced import BalancedShards
-from elastic_train.data.shards.documents import AnyDataset, Documents, Record, Shard
+from elastic_train.data.shards.documents import Documents, Record, Shard
 from elastic_train.data.shards.packing import Sample, ShardStream
 from elastic_train.data.shards.sequences import PackedConversations, SequenceShards, token_sample
 from elastic_train.data.sources import DataError, Source, with_template
@@ -37,6 +34,8 @@ from elastic_train.storage.full_disk import NO_ROOM
 
 if TYPE_CHECKING:
     from torchtitan.components.tokenizer import BaseTokenizer
+
+    from elastic_train.data.shards.documents import AnyDataset
 
 logger = logging.getLogger(__name__)
 
@@ -152,6 +151,8 @@ def open_documents(source: Source, virtual_shards: int, *, patient: bool = True)
         EnvironmentProblem: it cannot be read, or has no documents.
         DataError: it is read over the network, which failed.
     """
+    import datasets
+
     try:
         data, text, files = _open_dataset(source, patient)
     except (EnvironmentProblem, DataError):
@@ -184,6 +185,8 @@ def open_documents(source: Source, virtual_shards: int, *, patient: bool = True)
 
 def open_held_out(source: Source, virtual_shards: int) -> Documents:
     """Open the held-out documents of a training dataset that evaluations read. Raises as ``held_out_of`` does."""
+    import datasets
+
     data = datasets.Dataset.from_file(str(held_out_of(source).documents))
     return Documents(data, virtual_shards, name=f"{source.name}, among its held-out documents")
 
@@ -212,6 +215,8 @@ class _OpenedDataset(NamedTuple):
 
 def _open_dataset(source: Source, patient: bool) -> _OpenedDataset:
     """Return the dataset, a getter for a record's text, and its file names if it has the column ``file``."""
+    import datasets
+
     datasets.disable_progress_bars()
     match source.kind:
         case "tokens" | "script":
@@ -242,6 +247,8 @@ def _open_dataset(source: Source, patient: bool) -> _OpenedDataset:
 
 def _user_error(source: Source, error: Exception) -> Exception:
     """Turn an exception of ``datasets`` into a one-line error for the user."""
+    from datasets.exceptions import DatasetNotFoundError
+
     cause = root_of(error)
     if isinstance(cause, EnvironmentProblem):
         return cause

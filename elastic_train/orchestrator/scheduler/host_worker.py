@@ -44,7 +44,7 @@ from elastic_train.orchestrator.scheduler.controller_link import (
 )
 from elastic_train.orchestrator.suspension import suspend_descendants
 from elastic_train.orchestrator.visible_devices import find
-from elastic_train.process_setup import choose_temporary_folder
+from elastic_train.process_setup import HASH_SEED_VARIABLE, choose_temporary_folder
 from elastic_train.replica.health.process_watch import ProcessId, ProcessWatch
 from elastic_train.replica.lease import descendants_but_ranks, is_relay, rank_parents
 from elastic_train.replica.log_segments import keep_segments
@@ -77,6 +77,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--procs", type=int, default=1, help="processes per replica")
     parser.add_argument("--isolation", type=float, default=60.0, help="seconds without input after which it ends")
     parser.add_argument("--script", action="store_true", help="the ranks run a script, and not torchtitan")
+    parser.add_argument("--hash_seed", help="of the ranks' interpreters")
     parser.add_argument("--tls", action="store_true", help="get a certificate from the controller, and require TLS")
     parser.add_argument("--site_tls", nargs=3, type=Path, help="the site's own certificate, key and authority")
     # A later release may pass more flags. The comparison of the code then tells its controller why this host refuses.
@@ -122,6 +123,8 @@ def _serve(options: argparse.Namespace) -> int:
     for name, value in host_environment(address, options.replicas, options.procs).items():
         os.environ.setdefault(name, value)
     os.environ.update(accelerators.share(options.position, options.procs) | accelerators.allocator(os.environ))
+    if options.hash_seed:
+        os.environ[HASH_SEED_VARIABLE] = options.hash_seed
     # Preemption sends SIGTERM to every process. The ranks handle it; the others must live until the ranks leave.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     # No process on the host may escape the cleanup.

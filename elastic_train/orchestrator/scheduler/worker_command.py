@@ -15,7 +15,7 @@ from elastic_train.orchestrator.monarch_env import SETTINGS
 from elastic_train.orchestrator.remote_shell import RemoteShell
 from elastic_train.orchestrator.scheduler.controller_link import AUTHORITY_VARIABLE, TOKEN_VARIABLE, as_word
 from elastic_train.orchestrator.scheduler.queue import BatchQueue, JobRequest
-from elastic_train.process_setup import current_folder
+from elastic_train.process_setup import current_folder, hash_seed
 
 _READ_VARIABLES = 'IFS= read -r line && eval "export $(printf %b "$line")" && exec "$@"'
 """A script for sh. It takes only the first line of its input, and leaves the rest to the program."""
@@ -40,7 +40,7 @@ def worker_command(config: RunConfig, *connection_arguments: str, position: int 
         *("--replicas", str(config.replicas_per_host)),
         *("--procs", str(orchestrator.procs_per_replica // orchestrator.hosts_per_replica)),
         *("--isolation", str(config.recovery.isolation_timeout_s)),
-        *(["--script"] if config.job.script else []),
+        *(["--script", "--hash_seed", hash_seed()] if config.job.script else []),
         *(["--tls"] if config.has_tls else []),
         *(["--site_tls", *site.paths] if config.has_tls and site is not None else []),
     ]

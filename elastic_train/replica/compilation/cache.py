@@ -59,7 +59,7 @@ def close_own_cache(environ: Mapping[str, str] = os.environ) -> None:
             make_private(folder)
 
 
-def archive_name(rank: int, local_rank: int) -> str:
+def archive_name(rank: int, local_rank: int, *, for_script: bool = False) -> str:
     """Return the name of this rank's archive, which the same rank of any replica on like hardware shares.
 
     Ranks differ by their pipeline stage, their process groups and the number of their device.
@@ -70,6 +70,9 @@ def archive_name(rank: int, local_rank: int) -> str:
             name for name, is_supported in torch.cpu.get_capabilities().items() if is_supported is True
         )
         hardware = [*instructions, str(torch.get_num_threads())]
+    elif for_script:
+        # To ask for the name would start CUDA, and torch then chooses no device for the script. Its own keys have it.
+        hardware = [detect().kind]
     else:
         hardware = [torch.cuda.get_device_name(min(local_rank, torch.cuda.device_count() - 1))]
     system = [platform.machine(), *platform.libc_ver(), sys.implementation.cache_tag]

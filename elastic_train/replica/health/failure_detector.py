@@ -160,7 +160,7 @@ class FailureDetector:
                 if not may_wait or (rank in processes and processes[rank].is_stopped):
                     return ReplicaFailure(cause="hang", rank=rank, step=sample.step, error=reason)
         for rank, sample in samples.items():
-            if reason := standstill_reason(sample, now, self._timeouts, stalled_at):
+            if reason := standstill_reason(sample.waiting_for(samples.values()), now, self._timeouts, stalled_at):
                 # A rank that hangs stops the others at their next collective, a moment earlier or later.
                 midway = (sample.progress_at + now) / 2
                 stuck = [

@@ -15,16 +15,16 @@ import mmap
 import os
 import struct
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import IntEnum
 from pathlib import Path
 
 from elastic_train import runtime
 from elastic_train.config import RunConfig
 
-_LAYOUT = struct.Struct("=qqdd?")
+_LAYOUT = struct.Struct("=qqddd??")
 _CHECKSUM = struct.Struct("=I")
 _SAMPLE_BYTES = _LAYOUT.size + _CHECKSUM.size
 _RECORD_HEAD = struct.Struct("=IH")
@@ -76,6 +76,14 @@ class HeartbeatSample:
     alive_at: float
     """When any Python code last ran."""
     has_accelerator: bool = False
+    is_compiling: bool = False
+    compiled_at: float = -math.inf
+    """When a compilation last began or ended. That counts as progress."""
+
+    def waiting_for(self, others: Collection[HeartbeatSample]) -> HeartbeatSample:
+        """Return this sample with the compilations of the replica's ranks, for which it waits in a collective."""
+        is_compiling = any(other.is_compiling for other in others)
+        return replace(self, is_compiling=is_compiling, compiled_at=max(other.compiled_at for other in others))
 
     @property
     def may_wait_in_driver(self) -> bool:
@@ -134,8 +142,8 @@ def silence_reason(
         stalled_at: when the storage of its data or code last did not answer. Up to the timeout for data, the timeout
             counts from then: a read from a mapped file holds the GIL.
     """
-    silent_s = now - sample.alive_at
-    if min(silent_s, now - _excused_until(sample, timeouts, stalled_at)) <= timeouts.of_silence(sample.phase):
+    silent_s, phase = now - sample.alive_at, Phase.FIRST_STEP if sample.is_compiling else sample.phase
+    if min(silent_s, now - _excused_until(sample, timeouts, stalled_at)) <= timeouts.of_silence(phase):
         return None
     return f"ran no Python code for {silent_s:.1f} s {_where(sample)} (stopped, or something holds the GIL)"
 
@@ -144,7 +152,12 @@ def standstill_reason(
     sample: HeartbeatSample, now: float, timeouts: PhaseTimeouts, stalled_at: float = -math.inf
 ) -> str | None:
     """As ``silence_reason``, for a main thread that makes no progress."""
-    stuck_s, timeout = now - sample.progress_at, timeouts.progress_s.get(sample.phase, math.inf)
+    stuck_s, timeout = (
+        now - max(sample.progress_at, sample.compiled_at),
+        timeouts.progress_s.get(sample.phase, math.inf),
+    )
+    if sample.is_compiling:
+        timeout = max(timeout, timeouts.progress_s[Phase.FIRST_STEP])
     if min(stuck_s, now - _excused_until(sample, timeouts, stalled_at)) <= timeout:
         return None
     return f"made no progress for {stuck_s:.1f} s {_where(sample)}"
@@ -156,7 +169,7 @@ def _excused_until(sample: HeartbeatSample, timeouts: PhaseTimeouts, stalled_at:
 
 def _where(sample: HeartbeatSample) -> str:
     activity = "while waiting for peers" if sample.phase is Phase.QUORUM else f"in phase {sample.phase.name.lower()}"
-    return f"{activity} at step {sample.step}"
+    return f"{activity} at step {sample.step}{', while torch was compiling' if sample.is_compiling else ''}"
 
 
 class Heartbeat:
@@ -168,6 +181,7 @@ class Heartbeat:
         self._lock = runtime.Lock()
         self._phase, self._step, self._progress_at = Phase.BUILD, 0, runtime.boot_time()
         self._own_progress_at = runtime.monotonic()
+        self._is_compiling, self._compiled_at, self._own_compiled_at = False, self._progress_at, self._own_progress_at
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
             os.write(descriptor, self._pack_sample(self._progress_at))
@@ -187,6 +201,13 @@ class Heartbeat:
             self._progress_at, self._own_progress_at = runtime.boot_time(), runtime.monotonic()
             self._memory[:_SAMPLE_BYTES] = self._pack_sample(self._progress_at)
 
+    def record_compiling(self, is_compiling: bool) -> None:
+        """Record that a compilation begins or ends, in any thread. The first step's timeouts hold meanwhile."""
+        with self._lock:
+            self._is_compiling = is_compiling
+            self._compiled_at, self._own_compiled_at = runtime.boot_time(), runtime.monotonic()
+            self._memory[:_SAMPLE_BYTES] = self._pack_sample(self._compiled_at)
+
     @contextmanager
     def during(self, phase: Phase) -> Iterator[None]:
         """Set ``phase`` for the block, then restore the previous one."""
@@ -200,8 +221,14 @@ class Heartbeat:
     def sample(self) -> HeartbeatSample:
         """Return what a reader would see now."""
         with self._lock:
-            now = runtime.monotonic()
-            return HeartbeatSample(phase=self._phase, step=self._step, progress_at=self._own_progress_at, alive_at=now)
+            return HeartbeatSample(
+                phase=self._phase,
+                step=self._step,
+                progress_at=self._own_progress_at,
+                alive_at=runtime.monotonic(),
+                is_compiling=self._is_compiling,
+                compiled_at=self._own_compiled_at,
+            )
 
     def set_data_record(self, record: str) -> None:
         """Store the name of the data record being read; empty: none. Called per record, so it must be cheap."""
@@ -223,7 +250,8 @@ class Heartbeat:
 
     def _pack_sample(self, alive_at: float) -> bytes:
         """Pack a sample with its checksum, since a reader in another process may see a partial write."""
-        body = _LAYOUT.pack(self._phase, self._step, self._progress_at, alive_at, self._has_accelerator)
+        times = (self._progress_at, alive_at, self._compiled_at)
+        body = _LAYOUT.pack(self._phase, self._step, *times, self._has_accelerator, self._is_compiling)
         return body + _CHECKSUM.pack(zlib.crc32(body))
 
 
@@ -241,14 +269,16 @@ class HeartbeatReader:
         data = self._read_bytes(0, _SAMPLE_BYTES)
         body, checksum = data[: _LAYOUT.size], data[_LAYOUT.size :]
         if len(data) == _SAMPLE_BYTES and _CHECKSUM.pack(zlib.crc32(body)) == checksum:
-            phase, step, progress_at, alive_at, has_accelerator = _LAYOUT.unpack(body)
-            self._own_times = {at: self._own_time(at) for at in (progress_at, alive_at)}
+            phase, step, progress_at, alive_at, compiled_at, has_accelerator, is_compiling = _LAYOUT.unpack(body)
+            self._own_times = {at: self._own_time(at) for at in (progress_at, alive_at, compiled_at)}
             self._last = HeartbeatSample(
                 phase=Phase(phase),
                 step=step,
                 progress_at=self._own_times[progress_at],
                 alive_at=self._own_times[alive_at],
                 has_accelerator=has_accelerator,
+                is_compiling=is_compiling,
+                compiled_at=self._own_times[compiled_at],
             )
         return self._last
 

@@ -99,15 +99,19 @@ def _is_installed(file: Path) -> bool:
 
 def use(code: bytes) -> None:
     """Let this process import from an archive first. It is unpacked, since some libraries read a module's file."""
-    if not code:
-        return
+    if code:
+        sys.path.insert(0, str(unpack(code)))
+
+
+def unpack(code: bytes) -> Path:
+    """Write an archive's files, and return their folder."""
     folder = _private_folder() / xxhash.xxh3_128_hexdigest(code)
     with zipfile.ZipFile(io.BytesIO(code)) as archive:
         for name in archive.namelist():
             # Even if it is there: a cleaner of temporary files removes old ones.
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
             write_atomically(folder / name, archive.read(name))
-    sys.path.insert(0, str(folder))
+    return folder
 
 
 def _private_folder() -> Path:

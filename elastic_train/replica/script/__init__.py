@@ -2,6 +2,9 @@
 
 - ``sources``: finds the script's files, and runs them on a host
 - ``process``: gives the script the rank's process, as torchrun would
+- ``environment``: torchrun's further variables, and the effect of those that the script sets
+- ``sigterm``: lets the script's handler run beside the rank's
+- ``exit_work``: what Python does at a script's exit
 - ``thread``: lets the script take turns with the rank's actor, and passes its output on
 - ``stages``: the script's loops that the run has finished already
 - ``trainer``: connects the script to the training loop

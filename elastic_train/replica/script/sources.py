@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import io
 import linecache
+import multiprocessing.spawn
 import sys
 import tokenize
 import zipfile
@@ -12,6 +13,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from types import ModuleType
+from typing import Any
 
 from elastic_train.config import ConfigError
 from elastic_train.replica.own_code import archive
@@ -82,9 +84,22 @@ def run_script(command: Sequence[str], code: bytes) -> None:
     lines = io.TextIOWrapper(io.BytesIO(content), tokenize.detect_encoding(io.BytesIO(content).readline)[0]).readlines()
     linecache.cache[str(script)] = (len(content), None, lines, str(script))
     sys.argv[:] = command
-    main = sys.modules["__main__"] = ModuleType("__main__")
+    # What a spawned worker of multiprocessing sends back names the script by the second.
+    main = sys.modules["__main__"] = sys.modules["__mp_main__"] = ModuleType("__main__")
     main.__file__ = str(script)
+    if not _has_content(script, content):
+        _spawn_from_copy(code, script.name)
     exec(compile(content, script, "exec", dont_inherit=True), vars(main))
+
+
+def _spawn_from_copy(code: bytes, name: str) -> None:
+    """Let the workers that multiprocessing spawns import the archive's script, which this host lacks."""
+    describe = multiprocessing.spawn.get_preparation_data
+
+    def describe_with_copy(worker: str) -> dict[str, Any]:
+        return describe(worker) | {"init_main_from_path": str(archive.unpack(code) / name)}
+
+    multiprocessing.spawn.get_preparation_data = describe_with_copy  # type: ignore[assignment]
 
 
 def _has_content(file: Path, content: bytes) -> bool:

@@ -21,6 +21,7 @@ from typing import Self
 from elastic_train import runtime
 from elastic_train.config import RunConfig
 from elastic_train.config.model.schema import TRANSFORMERS
+from elastic_train.process_setup import HASH_SEED_VARIABLE, hash_seed
 from elastic_train.replica.startup.fork_folder import GIVEN_UP, SERVER_VARIABLE
 
 logger = logging.getLogger(__name__)
@@ -36,10 +37,13 @@ _OF_EVERY_RANK = (
     "elastic_train.replica.health.stacks",
     "elastic_train.exchange.store",
 )
-RANK_MODULES = (_TITAN_TRAINER, *_OF_EVERY_RANK)
+RANK_MODULES = (_TITAN_TRAINER, *_OF_EVERY_RANK, "datasets")
 """Modules that a rank needs. None may import Monarch, whose threads would be missing in a fork."""
 SCRIPT_MODULES = (_SCRIPT_TRAINER, *_OF_EVERY_RANK, "elastic_train.api.script", "torch._dynamo")
-"""Those of a script's rank. The first optimizer of a process imports the last, which takes seconds."""
+"""Those of a script's rank. The first optimizer of a process imports the last, which takes seconds.
+
+None may import a library of Hugging Face. Those read their variables at the import, and a script may set them first.
+"""
 
 
 def trainer_module(config: RunConfig) -> str:
@@ -52,6 +56,12 @@ def rank_modules(config: RunConfig) -> tuple[str, ...]:
     if config.job.script:
         return SCRIPT_MODULES
     return (*RANK_MODULES, *(["transformers.modeling_utils"] if config.model.name == TRANSFORMERS else []))
+
+
+def _script_variables() -> dict[str, str]:
+    """Return the variables that a script's ranks need from their start."""
+    # With the second, torch looks for GPUs without starting their driver, so the script can still choose among them.
+    return {HASH_SEED_VARIABLE: hash_seed(), "PYTORCH_NVML_BASED_CUDA_CHECK": "1"}
 
 
 class ForkSupervisor:
@@ -85,7 +95,10 @@ class ForkSupervisor:
         self._server: subprocess.Popen[bytes] | None = None
         # The kernel ends the server with the thread that has started it.
         self._thread = runtime.Thread(target=self._keep_running, name="fork server", daemon=True)
-        os.environ[SERVER_VARIABLE] = str(self._socket)
+        # Not only for the server: a rank needs them too if it must do without one.
+        variables = {SERVER_VARIABLE: str(self._socket), **(_script_variables() if _SCRIPT_TRAINER in modules else {})}
+        self._replaced = {name: os.environ.get(name) for name in variables} | {SERVER_VARIABLE: None}
+        os.environ.update(variables)
 
     def __enter__(self) -> Self:
         self._thread.start()
@@ -96,7 +109,10 @@ class ForkSupervisor:
 
     def close(self) -> None:
         """End the server."""
-        os.environ.pop(SERVER_VARIABLE, None)
+        for name, value in self._replaced.items():
+            os.environ.pop(name, None)
+            if value is not None:
+                os.environ[name] = value
         with self._lock:
             self._closed = True
             if self._server is not None:

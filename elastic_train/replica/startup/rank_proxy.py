@@ -90,6 +90,9 @@ def _stand_in_for(rank_pidfd: int, replies: BinaryIO) -> NoReturn:
     with suppress(ProcessLookupError):
         pidfd_send_signal(rank_pidfd, signal.SIGKILL)
     select.select([rank_pidfd], [], [])
+    if os.getpgrp() == os.getpid():
+        # What the rank has started is in this group, and no parent is left to end it.
+        os.killpg(0, signal.SIGKILL)
     _exit_with_status(signal.SIGKILL)
 
 
