@@ -11,8 +11,10 @@ from elastic_train.replica.startup import rank_main
 signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
 drain_request.current_request().accepts_sigterm = True
 runpy.run_module = lambda *arguments, **options: os.kill(os.getpid(), signal.SIGTERM)
-rank_main.main()
-print(drain_request.current_request().warned)
+try:
+    rank_main.main()
+finally:
+    print(drain_request.current_request().warned)
 """
 
 
