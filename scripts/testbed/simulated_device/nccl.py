@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from datetime import timedelta
+from functools import cache
 from types import SimpleNamespace
 from typing import Any
 
@@ -29,6 +30,7 @@ class Work(dist.Work):
         """
         super().__init__()
         self._works, self._results = works, results
+        self._outputs = [output for output, _ in results]
         self._launched = torch.cuda.current_stream().record_event() if results else None
 
     def wait(self, timeout: timedelta | None = None) -> bool:
@@ -47,6 +49,20 @@ class Work(dist.Work):
 
     def is_completed(self) -> bool:
         return not self._works
+
+    def get_future(self) -> torch.futures.Future[list[Tensor]]:
+        """For DDP. It blocks until gloo is done, but a stream has the results only once it has waited for this."""
+        device = torch.device("cuda", torch.cuda.current_device())
+        future: torch.futures.Future[list[Tensor]] = torch.futures.Future(devices=[device])
+        with torch.cuda.stream(_own_stream(device)):
+            self.wait()
+            future.set_result(self._outputs)
+        return future
+
+
+@cache
+def _own_stream(device: torch.device) -> torch.cuda.Stream:
+    return torch.cuda.Stream(device)
 
 
 def _staged(tensor: Tensor) -> Tensor:

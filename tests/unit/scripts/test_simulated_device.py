@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 import torch
+import torch.distributed as dist
 
 from elastic_train.device import detect, page_lock, page_unlock
 from scripts.testbed.simulated_device.runtime import copied_bytes
@@ -161,16 +162,26 @@ def lock_in_a_new_thread(careful):
     thread.join()
 
 
+def read_what_a_future_brings(careful):
+    ones = torch.ones(4, device="cuda")
+    future = dist.all_reduce(ones, async_op=True).get_future()
+    if careful:
+        future.wait()
+    ones.abs()
+
+
 MISTAKES = {
     read_on_another_stream: "a race: a copy to the host does not wait for aten::fill_",
     free_what_another_stream_uses: "does not wait for freed memory's last use, aten::neg",
     share_a_locked_buffer: "a race: a copy to the device does not wait for a copy to the host",
     lock_in_a_new_thread: "a stray context, on cuda:0",
+    read_what_a_future_brings: "a race: aten::abs",
 }
 
 
 def make_mistakes():
     torch.cuda.set_device(1)
+    dist.init_process_group("nccl", store=dist.HashStore(), rank=0, world_size=1)
     for careful in (True, False):
         assert not Path(os.environ[REPORTS_VARIABLE]).exists()
         for mistake in MISTAKES:

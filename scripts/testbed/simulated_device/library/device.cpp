@@ -1,6 +1,7 @@
 // Puts the simulated device into the empty CUDA slots of torch's CPU build, and exports what runtime.py calls.
 
 #include <ATen/detail/CUDAHooksInterface.h>
+#include <torch/csrc/distributed/c10d/reducer_timer.hpp>
 #include <torch/library.h>
 
 #include "kernels.h"
@@ -29,6 +30,15 @@ struct CUDAHooks : CUDAHooksInterface {
 };
 REGISTER_CUDA_HOOKS(CUDAHooks);
 }  // namespace at
+
+namespace c10d {
+// DDP needs one for its device, only for its statistics.
+struct SimulatedTimer : Timer {
+  explicit SimulatedTimer(c10::Device) {}
+  std::optional<int64_t> measureDifference(Event, Event) override { return std::nullopt; }
+};
+C10_REGISTER_TYPED_CLASS(TimerRegistry, c10::kCUDA, SimulatedTimer);
+}  // namespace c10d
 
 C10_REGISTER_GUARD_IMPL(CUDA, Guard);
 
