@@ -161,6 +161,20 @@ def test_a_death_during_the_launch_of_a_collective_does_not_reach_nccls_double_f
     output_of(python, "-m", "scripts.testbed.null_device", "--", python, "-m", "tests.support.nccl_abort", cwd=ROOT)
 
 
+@pytest.mark.extended
+def test_a_script_with_ddp_of_two_ranks_runs_on_torchs_backend_for_nccl(image: Image, tmp_path: Path) -> None:
+    python = image.programs / "python"
+    settings = {"orchestrator.replicas": 1, "orchestrator.procs_per_replica": 2, "training.steps": 3}
+    launch = ("-m", "elastic_train", "launch", "--run_dir", tmp_path / "run", *as_flags(settings))
+    script = "tests/support/ddp_on_null_device.py"
+
+    output_of(python, "-m", "scripts.testbed.null_device", "--", python, *launch, script, cwd=ROOT)
+
+    events = read_all(tmp_path / "run" / "events.jsonl")
+    assert {event["device"] for event in named(events, "first_step")} == {"cuda"}
+    assert not named(events, "failure_detected")
+
+
 def test_an_upgrade_takes_the_newer_commit_and_keeps_a_pre_release_of_torch(tmp_path: Path) -> None:
     programs, source = make_layered_venv(tmp_path / "venv"), copy_source(tmp_path / "source")
     # No index has a vendor's build, and pip knows a package only by its metadata.

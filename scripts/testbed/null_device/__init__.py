@@ -6,7 +6,8 @@ a range of addresses, and every number that is read from it is zero. So a rank o
 
 It shows how many kernels some code launches, how often the host waits for the device, and how much memory the
 allocator takes. It shows no result and no time, and no missing wait: that is the job of ``simulated_device``. Code
-whose shapes depend on numbers, as the experts' exchange does, cannot run on it.
+whose shapes depend on numbers, as the experts' exchange does, cannot run on it. DDP needs ``init_sync=False`` and
+``find_unused_parameters=True``, as it otherwise sends shapes and the order of its buckets through the device.
 
 A process has the device if it starts with the variables of ``machine.environment``::
 
