@@ -19,7 +19,7 @@ CONVERTERS = {FLOAT8_LINEAR: 16, MX_LINEAR: 32, FLOAT8_EXPERTS: 16, MX_EXPERTS: 
 """Each with the number that must divide both sides of a matrix for its kernels."""
 HARDWARE = {
     FLOAT8_LINEAR: "compute capability 8.9 (L40, H100) or newer, or an MI300 or newer",
-    FLOAT8_EXPERTS: "compute capability 9 or 10 (H100, B200), or an MI300 or newer",
+    FLOAT8_EXPERTS: "compute capability 9 (H100, H200), or an MI300 or MI350 with a torch that has MSLK",
     MX_LINEAR: "a B200",
     MX_EXPERTS: "a B200",
 }

@@ -45,6 +45,8 @@ logger = logging.getLogger(__name__)
 
 _MX_GROUP_ROWS = 128
 """What torchtitan's own configs pad an expert's tokens to. Its default is too little for the kernels of a B200."""
+_TRIAL_SIDE = 512
+"""Of the matrices in ``try_float8_experts``. Smaller ones might not fill the tiles of every vendor's kernel."""
 
 
 def apply_converters(spec: ModelSpec, config: RunConfig) -> ModelSpec:
@@ -66,12 +68,13 @@ def apply_converters(spec: ModelSpec, config: RunConfig) -> ModelSpec:
         try:
             (_convert_linear if name in OF_LINEAR else _convert_experts)(spec.model, config, name)
         except (ImportError, ValueError) as error:
-            device = torch.cuda.get_device_name() if torch.cuda.is_available() else "a CPU"
-            raise ConfigError(f'"{name}" in model.converters does not work with {device}: {error}') from error
+            raise _refusal(name, error) from error
 
     def parallelize(model: nn.Module, **settings: Any) -> nn.Module:
         """Called for the model, or for each pipeline stage."""
         if FLOAT8_EXPERTS in converters:
+            # Only now has the rank selected its GPU.
+            try_float8_experts(torch.device(titan_fixes.DEVICE.type))
             unwrap_experts(model)
         if config.model.print_after_conversion:
             logger.info("the converted model: %s", model)
@@ -113,6 +116,36 @@ def unwrap_experts(model: nn.Module) -> None:
                 experts._grouped_mm = partial(_quantize_then_scaled_grouped_mm, config=wrapper.config)
 
 
+def try_float8_experts(device: torch.device) -> None:
+    """Compute one small product as float8 experts do. Whether torch has that kernel also depends on how it was built.
+
+    Raises:
+        ConfigError: it has none for this device.
+    """
+    from torchao.prototype.moe_training.config import Float8TrainingOpConfig
+
+    settings, side = Float8TrainingOpConfig(), _TRIAL_SIDE
+    try:
+        ones = torch.ones(2, side, side, device=device).to(settings.float8_dtype)
+        scales = torch.ones(2, side, device=device)
+        ends = torch.tensor([side, 2 * side], dtype=torch.int32, device=device)
+        product = torch._scaled_grouped_mm(
+            ones.flatten(0, 1), ones.mT, scales.flatten(), scales, ends, out_dtype=settings.out_dtype
+        )
+        # A kernel's error shows only when the host waits for it.
+        product.cpu()
+    except torch.OutOfMemoryError:
+        raise
+    except (RuntimeError, ValueError) as error:
+        cause = str(error).partition("\n")[0]
+        raise _refusal(FLOAT8_EXPERTS, f"torch {torch.__version__} has no kernel for it ({cause})") from error
+
+
+def _refusal(name: str, reason: object) -> ConfigError:
+    device = torch.cuda.get_device_name() if torch.cuda.is_available() else "a CPU"
+    return ConfigError(f'"{name}" in model.converters does not work with {device}: {reason}')
+
+
 def _convert_linear(model: Any, config: RunConfig, name: str) -> None:
     is_taken = {path: _takes(config, name, path, layer) for path, layer, *_ in model.traverse(Linear.Config)}
     common = {"model_compile_enabled": compiles_model(config)}
@@ -152,8 +185,10 @@ def _convert_experts(model: Any, config: RunConfig, name: str) -> None:
     common = {"model_compile_enabled": compiles_model(config)}
     if name == FLOAT8_EXPERTS:
         converter = float8.Float8GroupedExpertsConverter.Config(**common).build()
-        if titan_fixes.DEVICE.kind == "cuda" and torch.cuda.get_device_capability()[0] not in (9, 10):
-            raise ValueError("torch has float8 products of experts only for compute capability 9 and 10")
+        # torch also admits capability 10, for the sake of MXFP8, and then starts its kernel for 9 there.
+        if titan_fixes.DEVICE.kind == "cuda" and (generation := torch.cuda.get_device_capability()[0]) != 9:
+            advice = f'use "{MX_EXPERTS}"' if generation == 10 else "leave it out"
+            raise ValueError(f"torch has float8 products of experts only for compute capability 9: {advice}")
     else:
         converter = mx.MXFP8GroupedExpertsConverter.Config(pad_multiple=_MX_GROUP_ROWS, **common).build()
         _require_mx_kernels(MX_EXPERTS)

@@ -15,8 +15,9 @@ from torchtitan.models.common.linear import Linear
 
 from elastic_train.config import ConfigError
 from elastic_train.config.quantization import FLOAT8_EXPERTS, FLOAT8_LINEAR, MX_EXPERTS, MX_LINEAR
+from elastic_train.device import Device
 from elastic_train.replica.titan import quantization
-from elastic_train.replica.titan.quantization import quantization_notes, unwrap_experts
+from elastic_train.replica.titan.quantization import quantization_notes, try_float8_experts, unwrap_experts
 from tests.support.gpu_models import claim_gpu, tiny_config, translated
 
 FLOAT8, FILTER = {"model.converters": FLOAT8_LINEAR}, f"{FLOAT8_LINEAR}.filter_fqns"
@@ -142,7 +143,8 @@ def test_mxfp8_takes_all_but_the_output_layer_and_pads_the_experts_tokens(monkey
     ("gpu", "converter", "reason"),
     [
         ("A100", FLOAT8_LINEAR, "does not work with A100: .*SM89 or later"),
-        ("L40", FLOAT8_EXPERTS, "does not work with L40: .*compute capability 9 and 10"),
+        ("L40", FLOAT8_EXPERTS, "does not work with L40: .*compute capability 9: leave it out"),
+        ("B200", FLOAT8_EXPERTS, f'does not work with B200: .*compute capability 9: use "{MX_EXPERTS}"'),
         ("H100", MX_LINEAR, "does not work with H100: .*SM100 or later"),
         ("B200", MX_LINEAR, "kernels for MXFP8 do not load"),
         ("B200", MX_EXPERTS, "kernels for MXFP8 do not load"),
@@ -154,6 +156,22 @@ def test_what_the_host_lacks_is_an_error_of_the_config(monkeypatch, gpu, convert
     monkeypatch.setattr("torchao.prototype.moe_training.kernels.mxfp8.quant._has_cuda_dispatch_kernel", lambda _: False)
     with pytest.raises(ConfigError, match=reason):
         translated(QWEN | {"model.converters": converter})
+
+
+def test_float8_experts_are_refused_by_a_torch_without_their_kernel(monkeypatch):
+    spec = translated(QWEN | {"model.converters": FLOAT8_EXPERTS}).model_spec
+    # No build of torch has it for a CPU.
+    monkeypatch.setattr(titan_fixes, "DEVICE", Device("cpu"))
+
+    with pytest.raises(ConfigError, match=r"does not work with H100: torch .* has no kernel .*_scaled_grouped_mm"):
+        spec.parallelize_fn(torch.nn.Module())
+
+
+def test_the_trial_of_float8_experts_has_operands_that_the_kernel_takes(monkeypatch):
+    # On the meta device torch checks their types, shapes and strides, and computes nothing.
+    monkeypatch.setattr(torch.Tensor, "cpu", lambda tensor: tensor)
+
+    try_float8_experts(torch.device("meta"))
 
 
 def test_a_rank_without_torchao_names_the_extra(monkeypatch):
