@@ -181,7 +181,7 @@ class Heartbeat:
         self._lock = runtime.Lock()
         self._phase, self._step, self._progress_at = Phase.BUILD, 0, runtime.boot_time()
         self._own_progress_at = runtime.monotonic()
-        self._is_compiling, self._compiled_at, self._own_compiled_at = False, self._progress_at, self._own_progress_at
+        self._is_compiling, self._compiled_at, self._own_compiled_at = False, -math.inf, -math.inf
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
             os.write(descriptor, self._pack_sample(self._progress_at))

@@ -1,6 +1,6 @@
 """Ends what a dead rank has started, such as a script's workers. The rank's parent has adopted those processes.
 
-Nobody else would end them. A fork also holds copies of the rank's connections, so peers would not see those close.
+Nothing else would end them. A fork also holds copies of the rank's connections, so peers would not see those close.
 """
 
 from __future__ import annotations
