@@ -4,6 +4,8 @@ Monarch's client cannot start twice in a process, and the controller takes over 
 ``start`` run the command line in a child process, and read the run's folder.
 
 - ``script``: ``join``, for a training loop of the user's own
+- ``alone``: the training loop of such a script without ``launch``
+- ``accelerate_objects``: lets ``join`` take what accelerate has prepared
 - ``trainer``: transformers' ``Trainer`` on that
 - ``handle``: ``run``, ``start`` and the handle of a live run
 - ``result``: what a run has reached, and the error of a failed one

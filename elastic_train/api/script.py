@@ -5,24 +5,28 @@ from __future__ import annotations
 import operator
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, nullcontext
+from contextlib import AbstractContextManager, closing, nullcontext
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.utils.data import IterableDataset, default_collate
+from torch.utils.data import DataLoader
 
 from elastic_train import runtime
+from elastic_train.api.accelerate_objects import taking_over_accumulation, unwrapped
+from elastic_train.api.alone import LoopAlone
 from elastic_train.config import ConfigError
 from elastic_train.config.script import reads_own_dataset
-from elastic_train.data.own_dataset import DatasetReader, Places, seed_generators
+from elastic_train.data import read_monitor
+from elastic_train.data.own.given import GivenData, is_stream
+from elastic_train.data.own_dataset import Places, seed_generators
 from elastic_train.diloco.engine import Passes
-from elastic_train.diloco.gradients.shares import MicroBatch
 from elastic_train.diloco.replica_group import ReplicaGroup
-from elastic_train.replica.incarnation import TrainResult
-from elastic_train.replica.script.data import ScriptData
+from elastic_train.replica.health.heartbeat import Phase
+from elastic_train.replica.incarnation import TrainEnd
+from elastic_train.replica.script.data import OwnData, ScriptData, StepShape
 from elastic_train.replica.script.state import ScriptState
 from elastic_train.replica.script.step import ScriptStep, run_evaluation
 from elastic_train.replica.steps import Pass, Steps
@@ -32,8 +36,11 @@ if TYPE_CHECKING:
     from elastic_train.replica.script.thread import ScriptThread
     from elastic_train.replica.script.trainer import ScriptTrainer
 
+_Made = TypeVar("_Made")
+
 _ALONE_TIMEOUT_S = 1800.0
 """As torch's own for gloo."""
+_RELEASE_STEPS = 16
 
 
 def join(
@@ -56,7 +63,8 @@ def join(
             if run.is_first:
                 save(model)
 
-    Without ``launch`` the same loop trains alone. See docs/own-loop.md.
+    Without ``launch`` the same loop trains alone. A script may call it again, for a further stage of training. See
+    docs/own-loop.md.
 
     Args:
         model: on its device, and as DDP or FSDP2 has wrapped it. Parameters that need no gradient do not travel.
@@ -66,12 +74,12 @@ def join(
         clip: the largest norm of a step's gradient, after the average.
         evaluate: returns the held-out loss of ``model``. One replica calls it every ``validation.freq`` steps, with the
             shared weights, in eval mode and without gradients. Alone it is called after the last step.
-        steps: the length of the training without ``launch``; None: one epoch.
+        steps: the length of this stage, unless ``launch`` is given ``--training.steps``; None: one epoch.
 
     Raises:
         ConfigError: an argument is of the wrong kind.
     """
-    optimizers = list(optimizer) if isinstance(optimizer, Sequence) else [optimizer]
+    optimizers = [unwrapped(each) for each in (optimizer if isinstance(optimizer, Sequence) else [optimizer])]
     if not (hasattr(model, "parameters") and optimizers and all(hasattr(each, "param_groups") for each in optimizers)):
         raise ConfigError("join takes a torch.nn.Module, and then its optimizer or a list of them")
     if clip is not None and not clip > 0:
@@ -81,7 +89,7 @@ def join(
 
 
 class ScriptRun:
-    """One process's part of a run, as ``join`` returns it."""
+    """One process's part of a run, or of one of its stages, as ``join`` returns it."""
 
     def __init__(
         self,
@@ -98,44 +106,69 @@ class ScriptRun:
         self._optimizers = optimizers
         self._clip = clip
         self._evaluate = evaluate
-        self._length = steps
         self._seed = torch.initial_seed()
         # A process that was not launched has no reason to import that module.
         launcher = sys.modules.get("elastic_train.replica.script.thread")
         self._thread: ScriptThread | None = launcher.ScriptThread.current if launcher else None
-        self._trainer: ScriptTrainer | None = None
+        self._own_length = steps
+        self._length = (self._thread and self._thread.given_steps) or steps
+        self._first_step = 0
+        """The run's step after which this stage begins."""
+        self._default_device = torch.get_default_device()
+        self._group: ReplicaGroup | None = None
+        self._data: OwnData | None = None
         self._parts: ScriptStep | None = None
+        self._state: ScriptState | None = None
+        self._trainer: ScriptTrainer | None = None
+        self._alone: LoopAlone | None = None
         self._steps: Steps | None = None
         self._pass: Pass | None = None
+        """None while the script has a batch that does not count."""
+        self._places: Places = ()
+        """Of the last batch, if that is of the script's own data."""
+        self._made: dict[tuple[int, ...], Any] = {}
+        """The results of ``once``."""
+        self._epoch_of_ranks: int | None = None
+        self._fixed_step: int | None = None
+        """The step number before and after the loop."""
+        self._is_warming_up = False
         self._has_stepped = False
         """Whether the optimizer has made the step ``step_number``."""
         self._has_ended = False
         self._is_left = False
         """Whether the script has left its loop before ``batches`` has ended."""
-        self._step_alone = self._step_samples = 0
 
     @property
     def steps(self) -> int | None:
-        """The length of the run. Alone it is None until ``batches``, unless it was given to ``join``."""
-        if self._trainer is not None:
-            return self._trainer.context.schedule.steps
-        return self._length if self._thread is None else self._thread.services.incarnation.config.training.steps
+        """The length of this stage. It is None until ``batches``, unless ``join`` or ``launch`` was given one."""
+        return self._length if self._trainer is None else self._trainer.context.schedule.steps - self._first_step
 
     @property
     def step_number(self) -> int:
-        """The step of the last batch, from 1 on. A count of batches would begin anew with each restart."""
-        return self._step_alone if self._trainer is None else self._trainer.loop.step
+        """The step of the last batch, from 1 on in each stage. A count of batches would begin anew with a restart."""
+        if self._fixed_step is not None:
+            return self._fixed_step
+        if self._trainer is not None:
+            return self._trainer.loop.step - self._first_step
+        return 0 if self._alone is None else self._alone.step
 
     @property
     def samples(self) -> int:
-        """Those of the steps so far, in all replicas."""
-        made = max(0, self.step_number - (not self._has_stepped))
-        return made * self._step_samples if self._trainer is None else self._trainer.samples_after(made)
+        """Those of the steps so far, in all replicas. A repeated batch counts once, and a loader's as a full one."""
+        places = self._trained_places()
+        return places if self._data is None else self._data.first_time(places) * self._data.samples_of_place
 
     @property
     def epoch(self) -> int:
         """How often the steps so far have gone through the whole dataset."""
-        return self.samples // self._parts.data.samples if self._parts and self._parts.data.samples else 0
+        if self._epoch_of_ranks is not None:
+            return self._epoch_of_ranks
+        return 0 if self._data is None else self._data.epoch_at(self._trained_places())
+
+    @property
+    def repetition(self) -> int:
+        """With ``repeat``: how many steps before this one have had the last batch."""
+        return self._data.repetition(self._places[0]) if self._data and self._places else 0
 
     @property
     def is_first(self) -> bool:
@@ -149,22 +182,26 @@ class ScriptRun:
     def batches(
         self,
         dataset: Any = None,
-        batch_size: int = 1,
+        batch_size: int | None = None,
         *,
-        accumulate: int = 1,
+        accumulate: int | None = None,
+        repeat: int = 1,
         collate_fn: Callable[[list[Any]], Any] | None = None,
         num_workers: int = 0,
     ) -> Iterator[Any]:
-        """Yield this process's batches until the run ends, over any number of epochs. Call ``step`` for each.
+        """Yield this process's batches until the stage ends, over any number of epochs. Call ``step`` for each.
 
-        Each epoch has every sample once, in a new order. After the loop only one replica goes on with the script, and
-        only once the run has reached its last step and has written its checkpoint.
+        Each epoch has every sample once. After the last loop only one replica goes on with the script, and only once
+        the run has reached its last step and has written its checkpoint.
 
         Args:
-            dataset: anything with a length and an index. None: the texts that the config names, as dicts with the
-                tensors ``input``, ``positions`` and ``labels``, of shape ``[batch_size, training.seq_len]``.
-            batch_size: of one rank. If the run grows, its batches are divided.
-            accumulate: the batches of one rank in a step, while no replica is missing.
+            dataset: anything with a length and an index, which each epoch shuffles anew; a stream; or a ``DataLoader``,
+                whose batches and order are kept. None: the texts that the config names, as dicts with the tensors
+                ``input``, ``positions`` and ``labels``, of shape ``[batch_size, training.seq_len]``.
+            batch_size: of one rank; by default 1. If the run grows, the batches of a dataset are divided.
+            accumulate: the batches of one rank in a step, while no replica is missing; by default 1, or accelerate's
+                ``gradient_accumulation_steps``.
+            repeat: how many steps in a row have the same batches. See ``once``.
             collate_fn: as for ``DataLoader``.
             num_workers: likewise.
 
@@ -173,27 +210,17 @@ class ScriptRun:
         """
         if self._parts is not None:
             raise ConfigError("run.batches goes on to the end of the run: remove the loop over epochs around it")
-        batch_size, accumulate = _count("batch_size", batch_size), _count("accumulate", accumulate)
-        reader = self._open(dataset, collate_fn or default_collate, _count("num_workers", num_workers, least=0))
-        with nullcontext() if reader is None else closing(reader):
-            parts, self._steps = self._begin(batch_size, accumulate, 0 if reader is None else reader.size)
-            with parts.optimizers.reserved(self._model):
-                spare: Pass | None = None
-                rank = dist.get_rank() if dist.is_initialized() else 0
-                for next_pass in self._steps:
-                    self._pass, self._has_stepped = next_pass, False
-                    parts.begin_pass(self.step_number)
-                    spare = self._pass or spare
-                    batch = self._read(reader, spare)
-                    # Whichever replica trains a batch, it gets the same dropout.
-                    seed_generators(self._seed, self.step_number, rank, *(spare.micro_batch if spare else ()))
-                    try:
-                        yield batch
-                    except GeneratorExit:
-                        self._is_left = True
-                        raise
-                    if self._has_stepped:
-                        parts.after_step()
+        self._default_device = torch.get_default_device()
+        rows = None if batch_size is None else _count("batch_size", batch_size)
+        given = self._given(dataset, rows, collate_fn, _count("num_workers", num_workers, least=0))
+        with taking_over_accumulation() as of_accelerate:
+            passes = of_accelerate if accumulate is None else _count("accumulate", accumulate)
+            with closing(self._open(given, rows, passes, _count("repeat", repeat))) as data:
+                with self._on_host():
+                    parts = self._begin(given, data)
+                if not self._has_ended:
+                    with parts.optimizers.reserved(self._model):
+                        yield from self._hand_out(parts)
         self._end()
 
     def step(self, loss: torch.Tensor, weight: int | torch.Tensor = 1) -> bool:
@@ -208,21 +235,54 @@ class ScriptRun:
             Whether the run has made a step. If not, it needs more batches first.
         """
         if self._steps is None or self._parts is None or not self._steps.is_pending:
-            raise ConfigError("run.step(loss) has no batch: call it once for each batch of run.batches")
+            raise ConfigError(
+                "run.step(loss) has no batch: call it once for each batch of run.batches, which gives a batch to "
+                "several steps with repeat=STEPS"
+            )
         if not hasattr(loss, "numel") or loss.numel() != 1:
             raise ConfigError("run.step takes the loss of the batch, as a tensor of one number")
-        result = None
-        if self._pass is None:
-            self._parts.discard_pass()
+        with self._on_host():
+            result = None
+            if self._pass is None:
+                self._parts.discard_pass()
+            else:
+                result = self._parts.end_pass(loss, _count("weight", weight, least=0))
+            self._has_stepped = self._steps.step(result) and not self._is_warming_up
+            if not self._has_stepped:
+                return False
+            self._agree_on_epoch()
+            if not self._is_of_release_0_4:
+                # What the script draws after a step is then the same in all replicas.
+                seed_generators(self._seed, "stepped", self.step_number)
+            return self._parts.tell_step(self.step_number)
+
+    def once(self, make: Callable[[], _Made]) -> _Made:
+        """With ``repeat``: return what ``make`` has returned when this batch first came, such as PPO's rollouts.
+
+        A replica that takes a batch over calls ``make`` itself, with the same random numbers. So let it use nothing
+        that the repetitions change, but a copy of the old policy in ``state``.
+        """
+        if self._data is None or not self._places:
+            return make()
+        key = tuple(map(self._data.first_time, self._places))
+        if key not in self._made or self._pass is None:
+            seed_generators(self._seed, "once", key[0])
+            made = make()
         else:
-            result = self._parts.end_pass(loss, _count("weight", weight, least=0))
-        self._has_stepped = self._steps.step(result)
-        return self._has_stepped and self._parts.tell_step(self.step_number)
+            made = self._made[key]
+        if self._pass is not None:
+            steps_of = self._data.step_places
+            self._made = {
+                each: value for each, value in self._made.items() if each[0] // steps_of == key[0] // steps_of
+            }
+            self._made[key] = made
+        seed_generators(self._seed, "after once", self._places[0])
+        return made
 
     def log(self, **figures: float | torch.Tensor) -> None:
         """Add numbers to the metrics of this replica. Its next logged step has the mean of each. Alone, do nothing."""
         tensors = {name: torch.as_tensor(value).detach().float().reshape(()) for name, value in figures.items()}
-        if self._trainer is not None:
+        if self._trainer is not None and not self._is_warming_up:
             self._trainer.add_figures(tensors)
 
     def __enter__(self) -> Self:
@@ -233,118 +293,248 @@ class ScriptRun:
     ) -> None:
         if error is None:
             self._end_after_break()
+        elif self._data and self._pass and self._places and self._steps and self._steps.is_pending:
+            # The batch may be the cause, and would then end each replica that takes it over.
+            read_monitor.current().report_reading(self._data.record_at(self._places))
 
-    def _end_after_break(self) -> None:
-        """The last sync is still to come then, without which the script would save other weights than the run's."""
-        if self._steps is None or self._parts is None or self._has_ended or self._thread is None:
-            return
-        step, is_pending = self.step_number, self._steps.is_pending
-        if self._has_stepped:
-            self._parts.after_step()
-        if is_pending or any(True for _ in self._steps):
-            raise ConfigError(
-                f"the script has left its loop at step {step} of {self.steps}, which the other replicas cannot know: "
-                "let run.batches end by itself, and use --training.steps or `elastic-train stop`"
-            )
-        self._end()
+    @property
+    def _is_of_release_0_4(self) -> bool:
+        return self._thread is not None and self._thread.services.incarnation.gradients_as_release_0_4
 
-    def _open(self, dataset: Any, collate: Callable[[list[Any]], Any], workers: int) -> DatasetReader | None:
-        config = None if self._thread is None else self._thread.services.incarnation.config
-        wants_dataset = config is None or reads_own_dataset(config)
+    def _on_host(self) -> AbstractContextManager[object]:
+        """The run's own tensors belong there, whatever ``torch.set_default_device`` says."""
+        return nullcontext() if self._default_device.type == "cpu" else torch.device("cpu")
+
+    def _trained_places(self) -> int:
+        made = max(0, self.step_number - (not self._has_stepped))
+        if self._trainer is not None:
+            return self._trainer.samples_after(self._first_step + made)
+        return 0 if self._parts is None else made * self._parts.data.step_places
+
+    # -- before the loop
+
+    def _given(self, dataset: Any, rows: int | None, collate: Any, workers: int) -> GivenData | None:
+        wants_dataset = self._thread is None or reads_own_dataset(self._thread.services.incarnation.config)
         if dataset is None and wants_dataset:
             raise ConfigError("run.batches has no dataset: pass one, or give `elastic-train launch` --training.dataset")
-        if dataset is None:
-            return None
-        if not wants_dataset:
+        if dataset is not None and not wants_dataset:
             raise ConfigError("both run.batches and training.dataset name the data: leave out one of them")
-        if isinstance(dataset, IterableDataset) or not all(hasattr(dataset, it) for it in ("__len__", "__getitem__")):
-            raise ConfigError(
-                f"run.batches cannot tell which samples of a {type(dataset).__name__} a failed replica has left: pass "
-                "a dataset with a length and an index, such as the `dataset` of a DataLoader"
-            )
-        if not len(dataset):
-            raise ConfigError("the dataset of run.batches is empty")
-        order_seed = 0 if config is None else config.training.shuffle_seed
-        return DatasetReader(dataset, collate, workers=workers, order_seed=order_seed, seed=self._seed)
+        return None if dataset is None else GivenData.of(dataset, rows, collate, workers)
 
-    def _begin(self, batch_size: int, accumulate: int, samples: int) -> tuple[ScriptStep, Steps]:
-        thread = self._thread
-        if thread is None:
-            group = ReplicaGroup(_ALONE_TIMEOUT_S) if dist.is_initialized() else None
-        else:
-            from elastic_train.replica.script.trainer import ScriptTrainer, join_ranks
+    def _open(self, given: GivenData | None, rows: int | None, accumulate: int, repeat: int) -> ScriptData:
+        config = None if self._thread is None else self._thread.services.incarnation.config
+        with self._on_host():
+            if config is None:
+                self._group = group = ReplicaGroup(_ALONE_TIMEOUT_S) if dist.is_initialized() else None
+            else:
+                from elastic_train.replica.script.trainer import join_ranks
 
-            thread.enter_stage(thread.given_steps or self._length or 1)
-            group = join_ranks()
+                self._group = group = join_ranks()
+        shape = StepShape(
+            accumulate, repeat, config.orchestrator.replicas if config else 1, group.ranks if group else 1
+        )
+        if given is None and repeat > 1:
+            raise ConfigError("repeat needs a dataset of the script's own, and not training.dataset")
+        if given is None:
+            return ScriptData(rows or 1, shape)
+
+        def gather(text: str) -> list[str]:
+            with self._on_host():
+                return group.gather_texts(text) if group else [text]
+
+        order_seed = config.training.shuffle_seed if config else 0
+        # Alone, a sample's error is left to the one who debugs.
+        self._data = OwnData(given, shape, gather, seed=self._seed, order_seed=order_seed, skips=config is not None)
+        return self._data
+
+    def _begin(self, given: GivenData | None, data: ScriptData) -> ScriptStep:
+        """Build this stage's loop. If the run has finished the stage, load what that has left instead."""
+        thread, objects = self._thread, _carried(self.state, given)
+        if self._length is None and not data.samples:
+            raise ConfigError("the data of run.batches has no length, so an epoch has none: give join its steps")
+        self._length = self._length or -(-data.samples // data.step_places) * data.shape.repeat
+        finished = None if thread is None else thread.enter_stage(self._length)
         self._parts = parts = ScriptStep(
             self._model,
             self._optimizers,
-            self.state,
-            data=ScriptData(batch_size, accumulate, samples),
+            objects,
+            data=data,
             clip=self._clip,
-            group=group,
-            as_release_0_4=thread is not None and thread.services.incarnation.gradients_as_release_0_4,
+            group=self._group,
+            as_release_0_4=self._is_of_release_0_4,
         )
         # Also alone, so that a mistake shows before the first launch.
-        objects = {f"state[{name!r}]": value for name, value in self.state.items()}
-        state = ScriptState({**objects, "run": parts}, parts.model.device)
-        if thread is None or group is None:
-            return parts, Steps(self._train_alone(parts, *((group.rank, group.ranks) if group else (0, 1))))
-        self._trainer = ScriptTrainer(thread.services, group, self._model, parts, state, self._evaluate)
-        return parts, thread.begin(self._trainer)
+        named = {f"state[{name!r}]": value for name, value in objects.items()}
+        self._state = state = ScriptState({**named, "run": parts}, parts.model.device)
+        if thread is None:
+            self._alone = LoopAlone(parts, self._group.rank if self._group else 0)
+            return parts
+        incarnation = thread.services.incarnation
+        if self._data is not None:
+            self._data.is_resumed = finished is not None or not (incarnation.joining or incarnation.resume is None)
+        if finished is not None:
+            finished.load(parts, state)
+            self._length = self._fixed_step = finished.steps
+            self._has_ended = True
+            return parts
+        from elastic_train.replica.script.trainer import ScriptTrainer
 
-    def _train_alone(self, parts: ScriptStep, rank: int, ranks: int) -> Passes[TrainResult]:
-        """Stand for the training loop, with the batches that one replica of these ranks would get."""
-        pass_samples = parts.divisible_rows * ranks
-        self._step_samples = step_samples = pass_samples * parts.passes
-        self._length = length = self._length or -(-parts.data.samples // step_samples)
+        assert self._group is not None
+        self._first_step = thread.first_step
+        evaluate = self._evaluate and self._evaluate_as_the_script
+        self._trainer = ScriptTrainer(thread.services, self._group, self._model, parts, state, evaluate)
+        if self._own_length not in (None, self._length):
+            self._trainer.note(f"--training.steps {self._length} replaces the script's steps={self._own_length}")
+        return parts
 
-        def batch_at(first: int) -> Batch:
-            places = torch.arange(first + rank, first + pass_samples, ranks)
-            return {"input": places}, places
+    def _evaluate_as_the_script(self) -> float | torch.Tensor:
+        assert self._evaluate is not None
+        with nullcontext() if self._default_device.type == "cpu" else self._default_device:
+            return self._evaluate()
 
-        for self._step_alone in range(1, length + 1):
-            divisor, results = parts.begin_step(()), []
-            for number in range(parts.passes):
-                first = (self._step_alone - 1) * step_samples + number * pass_samples
+    def _warm_up(self, trainer: ScriptTrainer, parts: ScriptStep) -> Iterator[Any]:
+        """Give a joiner's script one batch, so that it compiles and allocates while its peers still train."""
+        reached = max(0, trainer.context.incarnation.reached_step - self._first_step)
+        self._is_warming_up, self._fixed_step = True, min(reached + 1, self.steps or 1)
+        self._steps = steps = Steps(_no_passes())
+        with trainer.context.heartbeat.during(Phase.FIRST_STEP):
+            next(passes := iter(steps))
+            with self._on_host():
+                parts.model.write_buffers()
+                batch = trainer.any_batch()
+            yield self._read(batch)
+            next(passes)
+            if self._data is not None:
+                self._data.approach(reached * self._data.step_places)
+        self._is_warming_up, self._fixed_step = False, None
 
-                def upcoming(steps: int, first: int = first) -> list[Batch]:
-                    return [batch_at(first + later * step_samples) for later in range(1, steps + 1)]
+    # -- the loop
 
-                results.append((yield Pass(MicroBatch(0, number), [batch_at(first)], divisor, pass_samples, upcoming)))
-            parts.finish_step(results)
-            yield None
-        if self._evaluate is not None:
-            run_evaluation(self._model, self._evaluate)
-        return TrainResult.FINISHED
+    def _hand_out(self, parts: ScriptStep) -> Iterator[Any]:
+        trainer = self._trainer
+        if trainer is not None and trainer.context.incarnation.joining:
+            yield from self._warm_up(trainer, parts)
+        with self._on_host():
+            if self._thread is not None and trainer is not None:
+                self._steps = self._thread.begin(trainer)
+            else:
+                assert self._alone is not None
+                self._steps = Steps(self._alone.run(self._length or 0))
+        passes, batch, is_first = iter(self._steps), None, True
+        while True:
+            with self._on_host():
+                if self._has_stepped:
+                    self._after_step()
+                self._pass, self._has_stepped = next(passes, None), False
+                if self._steps.end is not None:
+                    return
+                parts.begin_pass(self.step_number)
+                if self._pass is not None:
+                    (batch,) = self._pass.batches
+                elif batch is None and trainer is not None:
+                    # A replica without any pass gets a spare batch, so that its script hears of each step.
+                    batch = trainer.any_batch()
+                if self._data and trainer and (is_first or self.step_number % _RELEASE_STEPS == 0):
+                    self._data.release(trainer.first_untrained())
+            assert batch is not None, "alone, each step has passes"
+            read = self._read(batch)
+            if is_first:
+                self._agree_on_epoch()
+            self._seed_pass()
+            is_first = False
+            try:
+                yield read
+            except GeneratorExit:
+                self._is_left = True
+                raise
 
-    def _read(self, reader: DatasetReader | None, next_pass: Pass | None) -> Any:
-        """Return a pass's batch. A replica without any pass gets a spare one, so that its script hears of each step."""
-        trainer, began = self._trainer, runtime.monotonic()
-        assert self._parts is not None
-        if next_pass is None:
-            assert trainer is not None, "alone, each step has passes"
-            inputs, labels = trainer.state.dataloader.empty_batch()
-        else:
-            ((inputs, labels),) = next_pass.batches
-        if reader is None:
+    def _read(self, batch: Batch) -> Any:
+        (inputs, labels), data, began = batch, self._data, runtime.monotonic()
+        if data is None:
             return {**inputs, "labels": labels}
-        steps_ahead = -(-reader.ahead // self._parts.passes)
-        upcoming = next_pass.upcoming(steps_ahead) if self._pass and next_pass and steps_ahead else ()
-        # A replica may train the batches of others too.
-        kept = 4 * steps_ahead * self._parts.passes
-        batch = reader.read(_places(inputs), [_places(later) for later, _ in upcoming], kept=kept)
-        if trainer is not None:
-            trainer.reading_s += runtime.monotonic() - began
-        return batch
+        self._places, steps_ahead = _places(inputs), -(-data.ahead // data.passes)
+        with self._on_host():
+            upcoming = self._pass.upcoming(steps_ahead) if self._pass and steps_ahead else ()
+        read = data.read(self._places, [_places(later) for later, _ in upcoming])
+        if self._trainer is not None:
+            self._trainer.reading_s += runtime.monotonic() - began
+        return read
+
+    def _seed_pass(self) -> None:
+        """Whichever replica trains a batch, it gets the same dropout."""
+        if self._places and not self._is_of_release_0_4:
+            seed_generators(self._seed, "pass", self._places[0])
+        else:
+            rank, micro_batch = self._group.rank if self._group else 0, self._pass.micro_batch if self._pass else ()
+            seed_generators(self._seed, self._first_step + self.step_number, rank, *micro_batch)
+
+    def _agree_on_epoch(self) -> None:
+        """Ranks that set their rates by epochs of their own would drift apart."""
+        if self._data and self._group and self._data.has_own_epochs:
+            own = self._data.epoch_at(self._trained_places())
+            with self._on_host():
+                self._epoch_of_ranks = min(self._group.gather_int(own))
+
+    def _after_step(self) -> None:
+        """Take what the script has done since the optimizer has stepped."""
+        assert self._parts is not None
+        assert self._state is not None
+        self._parts.after_step()
+        if problem := self._parts.data.problem or self._state.find_problem():
+            if self._trainer is None:
+                raise ConfigError(problem)
+            self._trainer.stop_for(problem)
+
+    # -- after the loop
+
+    def _end_after_break(self) -> None:
+        """The last sync is still to come then, without which the script would save other weights than the run's."""
+        if self._steps is None or self._has_ended or self._thread is None:
+            return
+        step, is_early = self.step_number, self._steps.is_pending or self._is_warming_up
+        with self._on_host():
+            if self._has_stepped:
+                self._after_step()
+            if is_early or any(True for _ in self._steps):
+                raise ConfigError(
+                    f"the script has left its loop at step {step} of {self.steps}, which the other replicas cannot "
+                    "know: let run.batches end by itself, and use --training.steps or `elastic-train stop`"
+                )
+        self._end()
 
     def _end(self) -> None:
-        """Wait until this replica is to run the rest of the script. Any other ends here."""
-        self._has_ended = self._has_stepped = True
-        if self._thread is not None:
-            self._thread.pause()
+        """Wait until this replica is to go on with the script. Any other ends here."""
         assert self._parts is not None
-        self._parts.model.write_buffers()
+        self._has_ended = self._has_stepped = True
+        self._made = {}
+        with self._on_host():
+            if self._thread is not None and self._trainer is not None:
+                self._trainer.report_problem()
+                self._thread.pause()
+            self._parts.model.write_buffers()
+        if self._alone is not None and self._evaluate is not None:
+            run_evaluation(self._model, self._evaluate)
+        # A later stage may begin with new layers, which must be the same in all replicas and after each restart.
+        seed_generators(self._seed, "ended")
+
+
+def _carried(state: Mapping[str, Any], given: GivenData | None) -> dict[str, Any]:
+    """Return the objects of a script's state, without those whose position the run keeps itself."""
+    own = [] if given is None else given.ordering
+    objects = {name: unwrapped(value) for name, value in state.items() if not any(value is each for each in own)}
+    for name, value in objects.items():
+        if isinstance(value, DataLoader) or (is_stream(value) and not isinstance(value, nn.Module)):
+            raise ConfigError(
+                f"state[{name!r}] is a {type(value).__name__}, from which all replicas would take the same samples: "
+                "pass it to run.batches instead"
+            )
+    return objects
+
+
+def _no_passes() -> Passes[TrainEnd]:
+    """Stands for the loop while a joiner warms up."""
+    while True:
+        yield None
 
 
 def _places(inputs: Mapping[str, torch.Tensor]) -> Places:

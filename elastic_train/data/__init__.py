@@ -18,7 +18,8 @@
 - ``position``: positions in the virtual shards
 - ``skips``: the samples that a run leaves out after it has gone back
 - ``owners``: each shard's reader, and how that changes
-- ``own_dataset``: a script's dataset, in its shuffled order and with workers
+- ``own_dataset``: the places in a script's own data, and the seeds of its random numbers
+- ``own/``: reads a script's dataset, loader or stream
 - ``loader``: the data loader of one rank
 - ``mixing``: which source gives a reader's next sample; the epochs of each source
 - ``read_ahead``: the thread that reads ahead of the step

@@ -139,7 +139,10 @@ class ElasticDataLoader:
         """How many replicas the run begins with."""
 
         dataset_size: int = 0
-        """The samples of a script's own dataset."""
+        """The places in an epoch of a script's own data; 0 if that is not known."""
+
+        interleaved: int = 1
+        """So many batches in a row take their samples in turn, as those of so many readers would."""
 
         def build(self, **settings: Any) -> ElasticDataLoader:
             """Open the loader, with the other arguments of its constructor."""
@@ -174,7 +177,9 @@ class ElasticDataLoader:
             )
         self._opened: list[ShardSamples] = [
             ShardSamples(
-                samples=partial(places_of_shard, source.shards), filled=source.shards, tokens=config.dataset_size
+                samples=partial(places_of_shard, source.shards),
+                filled=source.shards,
+                tokens=config.dataset_size or None,
             )
             if source.kind == "script"
             else open_source(source, tokenizer, seq_len=seq_len, infinite=config.infinite, held_out=config.held_out)
@@ -186,6 +191,7 @@ class ElasticDataLoader:
         self._ranks = dp_world_size
         self._seq_len = seq_len
         self._batch_size = local_batch_size
+        self._interleaved = config.interleaved
         self._infinite = config.infinite
         self._pin_memory = config.pin_memory and detect().pins_memory
         self._open_for: Callable[[int], ElasticDataLoader] = lambda slot: replace(config, replica=slot).build(
@@ -382,8 +388,12 @@ class ElasticDataLoader:
             self.on_repeat(draw.repeats)
 
     def _make_batches(self, draws: Iterator[_Draw]) -> Iterator[_ReadyBatch]:
-        while batch_draws := list(islice(draws, self._batch_size)):
-            yield _ReadyBatch(batch_draws, self._collate([draw.sample for draw in batch_draws]))
+        size, batches = self._batch_size, self._interleaved
+        while drawn := list(islice(draws, size * batches)):
+            for number in range(batches):
+                # The positions move in the order of the draws, whichever batch has their samples.
+                batch = self._collate([draw.sample for draw in drawn[number::batches]])
+                yield _ReadyBatch(drawn[number * size : (number + 1) * size], batch)
 
     def _plan_draws(
         self, positions: Mapping[int, ShardPosition], shards: Mapping[int, _OwnShard], shares: tuple[float, ...]
@@ -483,17 +493,14 @@ def _without_skipped(
         yield result[0], replace(result[1], samples=given + 1)
 
 
-def training_loader(
-    config: RunConfig, data: RunData | None, *, slot: int, dataset_size: int = 0
-) -> ElasticDataLoader.Config:
+def training_loader(config: RunConfig, data: RunData | None, *, slot: int) -> ElasticDataLoader.Config:
     """Return the config for the replica in ``slot``. Without ``data`` it is found by its names, and not shuffled."""
     training = config.training
     step_samples = tokens_of_step(config) // (training.seq_len * config.data_parallel_degree)
     return ElasticDataLoader.Config(
         sources=(data.without_files() if data else find_data(config)).training,
         virtual_shards=training.dataloader.virtual_shards,
-        ahead=0 if dataset_size else _STEPS_AHEAD * step_samples,
-        dataset_size=dataset_size,
+        ahead=_STEPS_AHEAD * step_samples,
         pin_memory=training.dataloader.pin_memory,
         replica=slot,
         replicas=config.orchestrator.replicas,

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import os
 from collections import defaultdict
 from collections.abc import Callable, Mapping
+from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import psutil
@@ -18,14 +19,17 @@ from elastic_train import runtime
 from elastic_train.clock import SystemClock
 from elastic_train.config import ConfigError
 from elastic_train.config.derived import global_step_tokens
-from elastic_train.config.script import with_batch
+from elastic_train.config.script import reads_own_dataset, with_batch
 from elastic_train.data.host_cache.preparation import ensure_tokenizer
-from elastic_train.data.loader import training_loader
+from elastic_train.data.loader import Batch, training_loader
+from elastic_train.data.position import ShardPosition
 from elastic_train.device import read_scalars
 from elastic_train.diloco.int_record import float_bits, float_of
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.replica.drain_request import DrainRequest
 from elastic_train.replica.evaluation.evaluator import Evaluator, MeanLoss
+from elastic_train.replica.health.failure import ReplicaFailure
+from elastic_train.replica.incarnation import GaveUp, TrainResult
 from elastic_train.replica.loop import TrainingLoop
 from elastic_train.replica.rank_services import RankServices
 from elastic_train.replica.rank_setup import lift_collective_timeouts
@@ -83,6 +87,7 @@ class ScriptTrainer:
             raise ConfigError("validation.freq asks for evaluations: pass join a function as `evaluate`")
         self._services = services = services._replace(incarnation=replace(services.incarnation, config=config))
         self._model = model
+        self._problem = ""
         self._script_state = state
         self._evaluate = evaluate
         self._is_evaluating = False
@@ -99,26 +104,33 @@ class ScriptTrainer:
         device = step_parts.model.device
         self.context = context = services.make_context(device, replica_group)
         incarnation = context.incarnation
-        loader = training_loader(config, incarnation.data, slot=incarnation.slot, dataset_size=step_parts.data.samples)
+        loader = training_loader(config, incarnation.data, slot=incarnation.slot)
+        if reads_own_dataset(config):
+            interleaved = 1 if incarnation.gradients_as_release_0_4 else step_parts.passes
+            loader = replace(
+                loader, ahead=0, pin_memory=False, dataset_size=step_parts.data.samples, interleaved=interleaved
+            )
+        self._loader = replace(loader, replica=0, ahead=0)
+        self._loader_settings = {
+            "dp_world_size": replica_group.ranks,
+            "dp_rank": replica_group.rank,
+            "tokenizer": self._open_tokenizer(),
+            "seq_len": config.training.seq_len,
+            "local_batch_size": config.training.local_batch_size,
+        }
         self.state = TrainingState(
             model_parts=[step_parts.model],
             optimizers=step_parts.optimizers,
             lr_schedulers=None,
-            dataloader=loader.build(
-                dp_world_size=replica_group.ranks,
-                dp_rank=replica_group.rank,
-                tokenizer=self._open_tokenizer(),
-                seq_len=config.training.seq_len,
-                local_batch_size=config.training.local_batch_size,
-            ),
+            dataloader=loader.build(**self._loader_settings),
             counters=StepCounters(),
             live=context.live,
             is_loaded=not incarnation.joining,
             other=state,
         )
-        on_device = None if device.type == "cpu" else torch.cuda.mem_get_info
+        on_device = None if device.type == "cpu" else partial(torch.cuda.mem_get_info, device)
         self._resources = ResourceMeter(incarnation.run_dir, SystemClock(), on_device)
-        step_parts.on_step, step_parts.is_logged, step_parts.note = self._write_metrics, self._is_logged, self._note
+        step_parts.on_step, step_parts.is_logged, step_parts.note = self._write_metrics, self._is_logged, self.note
         self.loop = TrainingLoop(self, services)
         self._log_joined()
 
@@ -139,6 +151,31 @@ class ScriptTrainer:
         config = live.first_config if live.config.diloco.keeps_batch_after(step - 1) else live.config
         return committed + since * global_step_tokens(config) // config.training.seq_len
 
+    def first_untrained(self) -> int:
+        """Return a place in the script's own data before which the run has committed all."""
+        shards = self.state.dataloader.committed.to_list()
+        return len(shards) * min(ShardPosition(*row).samples for row in shards)
+
+    def any_batch(self) -> Batch:
+        """Return the data's first batch, and move no position."""
+        loader = self._loader.build(**self._loader_settings)
+        with closing(loader):
+            return next(iter(loader))
+
+    def stop_for(self, problem: str) -> None:
+        """End the run for a mistake of its script, but first let it write the last commit. Any rank may call it."""
+        self._problem = self._problem or problem
+        self._services.drain_request.request(0.0)
+
+    def report_problem(self) -> None:
+        """After the loop: make the reason of ``stop_for`` its result."""
+        assert self.steps is not None
+        if self._problem and self.steps.end is TrainResult.LEFT:
+            failure = ReplicaFailure(cause="config_error", rank=0, step=self.loop.step, error=self._problem)
+            self.steps.end = GaveUp(failure)
+        elif self._problem:
+            self.note(f"warning: {self._problem}")
+
     def add_figures(self, figures: Mapping[str, torch.Tensor]) -> None:
         """As ``ScriptRun.log``."""
         for name, value in figures.items():
@@ -151,7 +188,7 @@ class ScriptTrainer:
         """Likewise."""
 
     def warm_up(self) -> None:
-        """Do nothing: only the script can run its model."""
+        """Do nothing: only the script can run its model, and it has done so before the loop begins."""
 
     def make_evaluator(self, drain_request: DrainRequest, has_trained: Callable[[], bool]) -> Evaluator | None:
         if self._evaluate is None or not self.context.config.validation.enable:
@@ -167,7 +204,7 @@ class ScriptTrainer:
         finally:
             self._is_evaluating = False
         if self._script_state.plain_values() != before:
-            self._note(_CHANGED_IN_EVALUATION)
+            self.note(_CHANGED_IN_EVALUATION)
         return MeanLoss(self._mean_of_ranks(loss), tokens=None)
 
     def _open_tokenizer(self) -> BaseTokenizer | None:
@@ -193,13 +230,15 @@ class ScriptTrainer:
             samples=parts.data.samples or None,
             batch_size=parts.divisible_rows,
             accumulate=parts.passes,
+            unit="batches" if parts.data.is_counted_in_batches else None,
+            data_digest=parts.data.digest or None,
             step_tokens=to_come[0].step_tokens if to_come else 0,
             tokens=trained + sum((last - first) * tokens for first, last, tokens in to_come),
         )
         if self._evaluate is not None and not context.config.validation.enable:
-            self._note("the script's `evaluate` is never called: give --validation.freq, such as 100")
+            self.note("the script's `evaluate` is never called: give --validation.freq, such as 100")
 
-    def _note(self, text: str) -> None:
+    def note(self, text: str) -> None:
         self.context.sync_events.note_once(text, self.context.schedule.first, text)
 
     def _is_logged(self) -> bool:
@@ -215,6 +254,9 @@ class ScriptTrainer:
         context, loop, now = self.context, self.loop, runtime.monotonic()
         pace = loop.pace.take(context.replica_group.gather, self.reading_s)
         loss = self._mean_of_ranks(loss)
+        # Only rank 0 can begin a drain.
+        if context.replica_group.any(bool(self._problem)):
+            self.stop_for(next(filter(None, context.replica_group.gather_texts(self._problem))))
         tps = (loop.tokens_trained - self._logged_tokens) / context.replica_group.ranks / (now - self._logged_at)
         figures = {name: sum(read_scalars(values)) / len(values) for name, values in self._figures.items()}
         self._figures.clear()
@@ -230,7 +272,7 @@ class ScriptTrainer:
         }
         if context.config.metrics.enable_wandb:
             record["torchtitan"] = record | figures
-        memory = psutil.Process(os.getpid()).memory_info().rss if on_cpu else torch.cuda.max_memory_reserved()
+        memory = psutil.Process().memory_info().rss if on_cpu else torch.cuda.max_memory_reserved(context.device)
         record |= {**pace, "memory_bytes": memory, **self._resources.take()}
         record |= {"figures": figures} if figures else {}
         loop.write_metrics({"step": self.state.counters.step, **record})
