@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
@@ -105,6 +106,14 @@ def set_epoch(owner: Any, epoch: int) -> None:
     """Tell a sampler or a dataset of a new epoch, as a loop over epochs does."""
     if hasattr(owner, "set_epoch"):
         owner.set_epoch(epoch)
+
+
+def copy_without(value: Any, *shared: Any) -> Any:
+    """Return a deep copy that shares these large parts with the original; None if there can be none."""
+    try:
+        return copy.deepcopy(value, {id(each): each for each in shared})
+    except (TypeError, RuntimeError, NotImplementedError):
+        return None
 
 
 def _pinned(batch: Any) -> Any:

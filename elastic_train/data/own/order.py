@@ -6,7 +6,6 @@ a sampler needs no state that could be carried, whatever it keeps in itself.
 
 from __future__ import annotations
 
-import copy
 import random
 from collections import deque
 from collections.abc import Iterable, Iterator
@@ -18,7 +17,7 @@ import torch
 
 from elastic_train.config import ConfigError
 from elastic_train.data import read_monitor
-from elastic_train.data.own.given import GivenData, set_epoch
+from elastic_train.data.own.given import GivenData, copy_without, set_epoch
 
 _AT_ONCE = 256
 
@@ -53,13 +52,14 @@ class SamplerOrder:
         self._given = given
         self._needed = 0
         self._first_generators = _present_generators()
-        self._unused = self._copy((given.sampler, given.loader.generator))
+        self._unused = copy_without((given.sampler, given.loader.generator), given.dataset)
+        """None: the sampler has no copy, so all its batches are kept."""
         self._begin(given.sampler, given.loader.generator)
 
     def at(self, number: int) -> Drawn:
         if number < self._first:
             # A replica whose share lags behind has first read towards its peers.
-            self._begin(*self._copy(self._unused))
+            self._begin(*copy_without(self._unused, self._given.dataset))
         while number >= self._first + len(self._kept):
             others = self._generators.swap()
             try:
@@ -81,14 +81,6 @@ class SamplerOrder:
         self._batches = _batches_of(self._given, sampler, generator)
         self._kept: deque[Drawn] = deque()
         self._first = 0
-
-    def _copy(self, objects: Any) -> Any:
-        """Return None for a sampler that has no copy, which then keeps all its batches."""
-        dataset = self._given.dataset
-        try:
-            return copy.deepcopy(objects, {id(dataset): dataset})
-        except (TypeError, RuntimeError):
-            return None
 
 
 def _batches_of(given: GivenData, sampler: Iterable[Any], generator: torch.Generator | None) -> Iterator[Drawn]:

@@ -1,7 +1,7 @@
 """Reads the batches of a dataset with a length and an index.
 
 A sample that raises is left out at once. One that kills its process or hangs is a record, as any in a file: the run
-skips it after two deaths (``read_monitor``). Another sample takes its place, since a loop may count on its batch's size.
+skips it after two deaths (``read_monitor``). Another sample takes its place, as a loop may count on a batch's size.
 """
 
 from __future__ import annotations

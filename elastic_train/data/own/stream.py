@@ -1,10 +1,10 @@
 """Reads the batches of a stream, epoch after epoch, by their numbers.
 
-Each process reads all of its stream and keeps its own batches, as ``datasets`` does if its files do not divide among the
-ranks. So the order is that of a plain loop with any replicas, and a survivor has a dead replica's batch at once.
+Each process reads all of its stream and keeps its own batches, as ``datasets`` does if its files do not divide among
+the ranks. So the order is that of a plain loop with any replicas, and a survivor has a dead replica's batch at once.
 
-A restarted replica begins at a *mark*, which has the stream's ``state_dict``. That may lack something: a shuffle buffer's
-content is in none. So a mark has a digest of its batch, and if the stream gives another, it is read from further back.
+A restarted replica begins at a *mark*, which has the stream's ``state_dict``. That may lack something, as the content
+of a shuffle buffer. So a mark has a digest of its batch, and if the stream gives another, it is read from further back.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from elastic_train.config import ConfigError
 from elastic_train.data import read_monitor
 from elastic_train.data.own.digest import digest_of
-from elastic_train.data.own.given import GivenData, set_epoch
+from elastic_train.data.own.given import GivenData, copy_without, set_epoch
 from elastic_train.data.own_dataset import seed_generators
 
 _PROBED = 3
@@ -78,6 +78,8 @@ class StreamReader:
         self._has_state = hasattr(stream, "state_dict") and hasattr(stream, "load_state_dict")
         self._is_resumable = False
         self._first_state = self._state()
+        self._unused: Any = None
+        """A copy of a stream without a state, which may have a generator that its reading moves."""
         self._kept: dict[int, _Read] = {}
         self._marks: list[Mark] = []
         self._next = 0
@@ -99,6 +101,8 @@ class StreamReader:
         return self._find(StreamTask(max(min(self._kept), min(number, self._next + reach)))).epoch
 
     def probe(self) -> StreamProbe:
+        if not self._has_state:
+            self._unused = _copy_of(self._stream)
         self._find(StreamTask(0))
         state = self._state()
         first = [self._find(StreamTask(number)) for number in range(_PROBED)]
@@ -143,6 +147,8 @@ class StreamReader:
     def _open(self, number: int, epoch: int, epoch_begins: int, state: Any) -> None:
         if state is not None:
             self._stream.load_state_dict(copy.deepcopy(state))
+        elif self._unused is not None:
+            self._stream = _copy_of(self._unused)
         self._kept, self._marks, self._next = {}, [], number
         self._batches = self._read_from(number, epoch, epoch_begins)
 
@@ -189,3 +195,8 @@ class StreamReader:
 
     def _state(self) -> Any:
         return copy.deepcopy(self._stream.state_dict()) if self._has_state else None
+
+
+def _copy_of(stream: Any) -> Any:
+    arrays = (value for value in getattr(stream, "__dict__", {}).values() if hasattr(value, "shape"))
+    return copy_without(stream, *arrays)

@@ -8,6 +8,7 @@ import sys
 import pytest
 import torch
 from torch import nn
+from torch.utils.data import DataLoader, WeightedRandomSampler
 
 import elastic_train
 from elastic_train import ConfigError
@@ -116,6 +117,15 @@ class Stream(torch.utils.data.IterableDataset):
         return iter(DATA)
 
 
+class Prefetching(DataLoader):
+    def __iter__(self):
+        return map(torch.neg, super().__iter__())
+
+
+def while_changing(run, model, dataset, change):
+    train(run, model, dataset=dataset, step=lambda loss: (run.step(loss), change(dataset)))
+
+
 def twice(run):
     return lambda loss: [run.step(loss), run.step(loss)]
 
@@ -139,8 +149,20 @@ MISTAKES = {
     "a tensor of one number": lambda run, model, _: train(run, model, step=lambda loss: run.step(loss.item())),
     "weight is 0.5": lambda run, model, _: train(run, model, step=lambda loss: run.step(loss, 0.5)),
     "remove the loop over epochs": lambda run, model, _: [train(run, model) for _ in range(2)],
-    "samples of a Stream": lambda run, model, _: train(run, model, dataset=Stream()),
-    "the `dataset` of a DataLoader": lambda run, model, _: train(run, model, dataset=torch.utils.data.DataLoader(DATA)),
+    "samples of a generator": lambda run, model, _: train(run, model, dataset=(row for row in DATA)),
+    "give join its steps": lambda run, model, _: train(run, model, dataset=Stream()),
+    "from its DataLoader": lambda run, model, _: train(run, model, dataset=DataLoader(DATA, 3)),
+    "what Prefetching.__iter__ does": lambda run, model, _: train(run, model, dataset=Prefetching(DATA, 2)),
+    "state['more'] is a DataLoader": lambda run, model, _: (run.state.update(more=DataLoader(DATA)), train(run, model)),
+    "had 10 samples and now has 11": lambda run, model, _: while_changing(
+        run, model, list(DATA), lambda rows: rows.append(DATA[0])
+    ),
+    "changes sampler.sampler.weights": lambda run, model, _: while_changing(
+        run,
+        model,
+        DataLoader(DATA, 2, sampler=WeightedRandomSampler([1.0] * 10, 10)),
+        lambda loader: loader.sampler.weights.pow_(2),
+    ),
     "is empty": lambda run, model, _: train(run, model, dataset=[]),
     "has no dataset": lambda run, model, _: train(run, model, dataset=None),
     "batch_size is 0": lambda run, *_: next(run.batches(DATA, 0)),
