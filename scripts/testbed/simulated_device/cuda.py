@@ -15,8 +15,11 @@ from scripts.testbed.simulated_device.settings import REPORTS_VARIABLE, Settings
 
 AnyDevice = torch.device | str | int | None
 
-_driver = SimpleNamespace(pid=None, devices=[])
-"""The process that has started the driver, and the devices that it saw then. Its forks cannot use them."""
+_driver = SimpleNamespace(pid=None, devices=[], is_initialized=False)
+"""The process that has started the driver, and the devices that it saw then. Its forks cannot use them.
+
+A question for the devices starts the driver too, but torch counts as initialized only from their first use on.
+"""
 
 
 def _start_driver() -> None:
@@ -26,8 +29,6 @@ def _start_driver() -> None:
         library().simulated_start(len(_driver.devices), settings.memory, os.fsencode(os.environ[REPORTS_VARIABLE]))
         _driver.pid = os.getpid()
         torch.cuda.default_generators = tuple(map(torch.ops.simulated.default_generator, range(len(_driver.devices))))
-        for seed in filter(None, torch.cuda._lazy_seed_tracker.get_calls()):
-            seed[0]()
 
 
 def _is_in_bad_fork() -> bool:
@@ -40,15 +41,20 @@ def _lazy_init() -> None:
         raise RuntimeError("Cannot re-initialize CUDA in forked subprocess")
     if not _driver.devices:
         raise RuntimeError("No CUDA GPUs are available")
+    if not _driver.is_initialized:
+        _driver.is_initialized = True
+        for call, _ in filter(None, (*torch.cuda._queued_calls, *torch.cuda._lazy_seed_tracker.get_calls())):
+            call()
 
 
 def is_initialized() -> bool:
-    return _driver.pid == os.getpid()
+    return _driver.is_initialized and not _is_in_bad_fork()
 
 
 def is_available() -> bool:
-    _start_driver()
-    return bool(_driver.devices)
+    if os.getenv("PYTORCH_NVML_BASED_CUDA_CHECK") != "1":
+        _start_driver()
+    return device_count() > 0
 
 
 def device_count() -> int:
@@ -195,5 +201,7 @@ def install(settings: Settings) -> None:
     }
     for module in (torch.cuda, torch.cuda.memory, torch.cuda.random):
         vars(module).update({name: value for name, value in replacements.items() if name in vars(module)})
+    # What torch has queued while it was imported checks the real hardware.
+    torch.cuda._queued_calls.clear()
     torch.UntypedStorage.resize_ = _resize_storage
     torch.version.cuda, torch.version.hip = (None, "7.0") if settings.rocm else ("13.0", None)

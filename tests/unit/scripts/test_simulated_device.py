@@ -120,6 +120,24 @@ def test_memory_and_copies_behave_as_on_hardware(simulated):
     simulated(memory=4 * MIB).call(behave)
 
 
+def start_late():
+    calls = []
+    torch.cuda._lazy_call(lambda: calls.append(torch.cuda.device_count()))
+    os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"
+    assert torch.cuda.is_available()
+    os.environ |= {"CUDA_VISIBLE_DEVICES": "2,3", "PYTORCH_NVML_BASED_CUDA_CHECK": "0"}
+    assert torch.cuda.is_available()
+    os.environ["CUDA_VISIBLE_DEVICES"] = "2"
+    assert (torch.cuda.is_initialized(), calls) == (False, [])
+    torch.ones(1, device="cuda")
+    torch.cuda.synchronize()
+    assert (torch.cuda.is_initialized(), calls) == (True, [2])
+
+
+def test_the_driver_and_torch_start_when_they_would_on_hardware(simulated):
+    simulated().call(start_late)
+
+
 def read_on_another_stream(careful):
     ones, side = torch.ones(4, device="cuda"), torch.cuda.Stream()
     # Its result has no memory yet, so the simulation runs the stream. That must not hide the race.
