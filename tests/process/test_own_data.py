@@ -98,24 +98,23 @@ def test_samples_that_raise_crash_a_worker_or_fail_in_the_pass_are_skipped_and_n
                 return index
         with elastic_train.join(model, optimizer) as run:
             for batch in run.batches(torch.utils.data.DataLoader(Images(), 2, num_workers=1)):
-                assert 1500 not in batch, "a label is out of range"
+                assert 900 not in batch, "a label is out of range"
                 (loss := loss_of(model, rows[batch % 203])).backward()
                 run.step(loss)
         """,
     )
     run = launch(script, *as_flags({**PACED, "training.steps": 100_000, "orchestrator.replicas": 3}))
-    run.wait_for_event("note", END_S, lambda event: "the batch with the samples 1500, 1501 is skipped" in event["text"])
-    died = len(named(run, "failure_detected"))
-    for failure in named(run, "failure_detected")[-2:]:
-        run.wait_for_event(
-            "joined", END_S, lambda e, f=failure: e["replica"] == f["replica"] and e["incarnation"] > f["incarnation"]
-        )
+    run.wait_for_event("note", END_S, lambda event: "the batch with the samples 900, 901 is skipped" in event["text"])
+    step = named(run, "failure_detected")[-1]["step"]
+    run.wait_for_event("sync_committed", END_S, lambda e: e["inner_step"] > step and len(e["participants"]) == 3)
     assert run.command("set", "--training.steps", str(run.metrics()[-1]["step"] + 100)).returncode == 0
 
     assert run.wait(END_S) == 0, run.tail()
     assert "sample 40 of the dataset cannot be read, and is skipped (OSError: image file is truncated)" in notes(run)
     assert "sample 81 of the dataset is skipped from now on" in notes(run)
-    assert (len(named(run, "failure_detected")), named(run, "run_restored")) == (died, [])
+    records = {failure["record"] for failure in named(run, "failure_detected")}
+    assert records == {"sample 81 of the dataset", "the batch with the samples 900, 901"}
+    assert not named(run, "run_restored", "replica_retired")
 
 
 @pytest.mark.slow

@@ -102,6 +102,9 @@ class ScriptTrainer:
         self._parts = step_parts
         self.step_parts: StepParts = step_parts
         device = step_parts.model.device
+        if device.type == "cuda":
+            # A script need not have chosen it, and then the run's streams and pinned memory would be those of GPU 0.
+            torch.cuda.set_device(device)
         self.context = context = services.make_context(device, replica_group)
         incarnation = context.incarnation
         loader = training_loader(config, incarnation.data, slot=incarnation.slot)
