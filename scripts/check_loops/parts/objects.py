@@ -1,0 +1,143 @@
+"""What a script keeps beside its model, and what it does at its exit.
+
+The results have all of ``state``. They also have ``held``: the script's own names for those objects and their insides.
+A load that replaces an object leaves such a name behind.
+"""
+
+from scripts.check_loops.parts.part import Group, Part
+
+AVERAGES = Group(
+    "average",
+    (
+        Part("no_average", 3),
+        Part(
+            "ema_module",
+            excludes=("fsdp",),
+            built="ema = held['ema'] = state['ema'] = copy.deepcopy(model).requires_grad_(False)",
+            after_step="""
+                for mean, parameter in zip(ema.parameters(), model.parameters()):
+                    mean.lerp_(parameter.detach(), 0.1)
+                for copied, buffer in zip(ema.buffers(), model.buffers()):
+                    copied.copy_(buffer)
+            """,
+        ),
+        Part(
+            "averaged_model",
+            excludes=("fsdp",),
+            built="swa = held['swa'] = state['swa'] = optim.swa_utils.AveragedModel(model)",
+            after_step="swa.update_parameters(model)",
+        ),
+        Part(
+            "ema_as_state_dict",
+            excludes=("fsdp",),
+            built="ema = held['ema'] = copy.deepcopy(model).requires_grad_(False)\nstate['ema'] = ema.state_dict()",
+            after_step="""
+                for mean, parameter in zip(ema.parameters(), model.parameters()):
+                    mean.lerp_(parameter.detach(), 0.1)
+            """,
+        ),
+        Part(
+            "ema_as_list",
+            built="""
+                shadows = held["shadows"] = [parameter.detach().clone() for parameter in model.parameters()]
+                state["ema"] = {"shadows": shadows}
+            """,
+            after_step="""
+                for shadow, parameter in zip(shadows, model.parameters()):
+                    shadow.lerp_(parameter.detach(), 0.1)
+            """,
+        ),
+        Part(
+            "ema_teacher",
+            excludes=("fsdp",),
+            built="teacher = held['teacher'] = state['teacher'] = copy.deepcopy(model.first).requires_grad_(False)",
+            losses="losses = losses + (self.first(x) - teacher(x)).square().mean(1)",
+            after_step="""
+                for mean, parameter in zip(teacher.parameters(), model.first.parameters()):
+                    mean.lerp_(parameter.detach(), 0.1)
+            """,
+        ),
+    ),
+)
+
+STATE = Group(
+    "state",
+    (
+        Part(
+            "plain_values",
+            built="""
+                counts = {"steps": 0, "margin": 1.0, "phase": None, "seen": set()}
+                held["counts"] = state["counts"] = counts
+            """,
+            losses="losses = losses + counts['margin'] * output.square().mean(1) / 10",
+            after_step="""
+                counts.update(steps=counts["steps"] + 1, margin=counts["margin"] * 0.9, phase=f"phase {step // 7}")
+                counts["seen"].add(step % 11)
+            """,
+        ),
+        Part(
+            "growing_history",
+            built="""
+                history, by_step = held["history"] = [], {}
+                state["log"] = {"history": history, "by_step": by_step}
+            """,
+            after_step="""
+                history.append((step, whole(model.head.weight).square().sum().item()))
+                if step % 4 == 0:
+                    by_step[step] = whole(model.head.weight).clone()
+            """,
+        ),
+        Part(
+            "arrays_and_views",
+            built="""
+                visits, sums = held["arrays"] = np.zeros(7, dtype=np.int32), torch.zeros(2, 3, 8)
+                first_sum = held["first_sum"] = sums[0]
+                state["statistics"] = {"visits": visits, "inner": {"sums": sums}}
+            """,
+            after_step="visits[step % 7] += step\nfirst_sum += whole(model.head.weight)",
+        ),
+        Part(
+            "own_class",
+            top="""
+                class Tracker:
+                    def __init__(self):
+                        self.count, self.mean = 0, None
+
+                    def update(self, value):
+                        self.count += 1
+                        self.mean = value.clone() if self.mean is None else 0.8 * self.mean + 0.2 * value
+
+                    def state_dict(self):
+                        return {"count": self.count, "mean": self.mean}
+
+                    def load_state_dict(self, state):
+                        self.count, self.mean = state["count"], state["mean"]
+            """,
+            built="tracker = held['tracker'] = state['tracker'] = Tracker()",
+            after_step="tracker.update(whole(model.head.weight))",
+        ),
+    ),
+    counts=(0, 0, 1, 2),
+)
+
+EXIT_WORK = Group(
+    "exit",
+    (
+        Part("exit_handler", end="atexit.register(save, OUT / 'at_exit.json', results)"),
+        Part(
+            "early_exit_handler",
+            built="""
+                notes = []
+                atexit.register(lambda: notes and (OUT / "notes.txt").write_text(" ".join(notes)))
+            """,
+            end="notes.append('finished')",
+        ),
+        Part(
+            "saving_thread",
+            # It is still at work when the script's last line has run.
+            end="threading.Timer(0.2, save, [OUT / 'by_thread.json', results]).start()",
+        ),
+        Part("file_left_open", end="report = open(OUT / 'report.txt', 'w')\nreport.write(f'trained {steps} steps')"),
+    ),
+    counts=(0, 0, 0, 1, 2),
+)

@@ -1,0 +1,82 @@
+"""Imports some modules once, and then runs Python programs in forks of itself.
+
+Its arguments are a socket's path, the packages that no program may import (with commas), and the modules. It is run by
+its path and needs only the standard library, so that a program finds nothing else imported. It ends with its input.
+"""
+
+import gc
+import json
+import os
+import runpy
+import select
+import signal
+import socket
+import sys
+from importlib import import_module
+from typing import Any
+
+
+class Ban:
+    """An import hook that refuses some packages."""
+
+    def __init__(self, packages: list[str]) -> None:
+        self._packages = packages
+
+    def find_spec(self, name: str, *_: object) -> None:
+        if name.partition(".")[0] in self._packages:
+            # No ImportError, which a library might take for an answer.
+            raise RuntimeError(f"this program must not import {name}")
+
+
+def main() -> None:
+    _, path, banned, *modules = sys.argv
+    sys.meta_path.insert(0, Ban(banned.split(",")))
+    gc.disable()
+    for name in modules:
+        import_module(name)
+    gc.freeze()
+    request = _start(_serve(path))
+    gc.enable()
+    os.setsid()
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    output = os.open(request["output"], os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+    os.dup2(output, 1)
+    os.dup2(output, 2)
+    os.chdir(request["folder"])
+    sys.argv[:] = request["command"]
+    sys.path.insert(0, request["folder"])
+    # The interpreter then exits as after any program: it waits for threads, runs exit handlers and closes files.
+    runpy.run_path(sys.argv[0], run_name="__main__")
+
+
+def _serve(path: str) -> socket.socket:
+    """Fork for each connection. Return only in the forks."""
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(f"{path}.new")
+        listener.listen()
+        os.rename(f"{path}.new", path)
+        while sys.stdin not in select.select([listener, sys.stdin], [], [])[0]:
+            connection, _ = listener.accept()
+            if os.fork() == 0:
+                signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+                return connection
+            connection.close()
+    os._exit(0)
+
+
+def _start(connection: socket.socket) -> dict[str, Any]:
+    """Fork the program, and send its pid and later its exit code. Return only in the program, with its request."""
+    with connection, connection.makefile("rb") as lines:
+        request = json.loads(lines.readline())
+        if (pid := os.fork()) == 0:
+            return request
+        try:
+            connection.sendall(b"%d\n" % pid)
+            connection.sendall(b"%d\n" % os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+        finally:
+            os._exit(0)
+
+
+if __name__ == "__main__":
+    main()
