@@ -62,7 +62,7 @@ _RUN = {
         {
             "replicas": "",
             "procs_per_replica": "",
-            "steps": "",
+            "steps": "absent if a script decides them",
             "tokens": "that all replicas train in these steps if none fails, from step 0 on also with `--resume`",
             "tokens_before": "with `--resume`: that the checkpoint's model was trained on",
             "step_tokens": "that all replicas train in one inner step",
@@ -132,6 +132,18 @@ _RUN = {
         console=("all replicas restore the checkpoint",),
         remedy="If [no replica was left](recovery.md#when-no-replica-is-left), read the failures before it. A "
         "shorter `checkpoint.interval` loses less.",
+    ),
+    "stage_began": EventType(
+        "a script (`launch`) has come to a further loop, or the run resumes in one; `script_joined` follows",
+        {
+            "stage": "from 2 on",
+            "outer_step": "from which this log has it",
+            "inner_step": "after which it began; steps count on through all stages",
+            "steps": "its last step, if `training.steps` is given",
+            "tokens_before": "of the earlier stages",
+            "replicas": "the slots that are to begin it",
+        },
+        console=("of the script began after step",),
     ),
     "run_went_back": EventType(
         'with `recovery.on_spike = "go_back"`, the run gives up the steps since that checkpoint, and will skip their '
@@ -484,6 +496,8 @@ _SYNC = {
     "script_joined": EventType(
         "its script (`launch`) has asked for the first batch; with a script, only this event has the run's plan",
         {
+            "stage": "which of its loops, from 1 on",
+            "steps": "the run's step with which that ends",
             "parameters": "",
             "trained_parameters": "those that are not frozen",
             "samples": "of the script's own dataset",
@@ -492,7 +506,7 @@ _SYNC = {
             "unit": "as in `run_started`, if the script's data is counted in batches",
             "data_digest": "a hash of some of the script's own data",
             "step_tokens": "as in `run_started`",
-            "tokens": "as in `run_started`; of a restarted replica, it is not read",
+            "tokens": "as in `run_started`, but without the earlier stages; of a restarted replica, it is not read",
         },
         console=("the script trains", "has built another model or batch"),
         remedy="If replicas differ, give all hosts the same files, and let nothing in the script depend on its host.",

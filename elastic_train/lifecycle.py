@@ -28,7 +28,8 @@ class ReplicaState(StrEnum):
 
     @property
     def is_end(self) -> bool:
-        """True for the final states. A replica leaves one only if it is lost in the last write, or is added again."""
+        """True for the final states. A replica leaves one if it is lost in the last write, is added again, or goes on
+        with its script in another run attempt."""
         return self in END_STATES
 
 
@@ -88,6 +89,7 @@ def _build_table() -> Mapping[tuple[ReplicaState, Trigger], ReplicaState]:
         **{(s.DRAINING, trigger): s.DRAINING for trigger in (t.HEAL_STARTED, t.HEAL_FINISHED, t.JOINED)},
         (s.DRAINING, t.DRAINED): s.STOPPED,
         (s.SUCCEEDED, t.FAILED): s.BACKOFF,
+        (s.SUCCEEDED, t.RESTORE): s.STARTING,
         (s.BACKOFF, t.RESTART): s.STARTING,
         (s.BACKOFF, t.REALLOCATE): s.PENDING,
         (s.BACKOFF, t.RETIRE): s.FAILED,

@@ -133,7 +133,8 @@ def _launch(
     """Run the Python file SCRIPT on every rank, as a replica that may fail. Experimental.
 
     The script calls elastic_train.join, and takes its batches from run.batches. It gets torchrun's variables for its
-    own replica, and all words after SCRIPT as its arguments. --training.steps N is required.
+    own replica, and all words after SCRIPT as its arguments. Each such loop is a stage. Its length is join's
+    `steps`, or else one epoch; --training.steps N gives each stage N steps instead.
 
     The replicas average their gradients at every step, or with `--diloco.averaging updates` by DiLoCo. With
     --validation.freq N, join's `evaluate` is called every N steps. The script decides model, optimizer and batch, so

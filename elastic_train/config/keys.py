@@ -20,6 +20,7 @@ from annotated_types import Ge, Gt, Le, Lt, MinLen
 from pydantic.fields import FieldInfo
 
 from elastic_train.config.schema import RunConfig
+from elastic_train.config.torchtitan_schema import OPEN_LENGTH
 from elastic_train.config.secret_values import COMMAND_KEYS, masked, without_secret_values
 from elastic_train.config.section import Function, IntervalSteps, JsonObject, WeightSteps
 from elastic_train.config.source_schema import DATASET_FIELDS, SourceConfig
@@ -264,7 +265,8 @@ def source_lines(source: SourceConfig) -> list[str]:
 
 def to_toml(config: RunConfig) -> str:
     """Return the config as TOML that loads back equal, given its ``secret_variables``. Unset keys are left out."""
-    return "\n".join(_tables(without_secret_values(config), "")).lstrip("\n") + "\n"
+    unset = f"steps = {OPEN_LENGTH}" if config.job.script else None
+    return "\n".join(line for line in _tables(without_secret_values(config), "") if line != unset).lstrip("\n") + "\n"
 
 
 def _tables(section: Any, path: str) -> Iterator[str]:

@@ -12,6 +12,8 @@ from typing import Any, NamedTuple
 
 from elastic_train.config.keys import keys
 from elastic_train.config.layers import Setting
+from elastic_train.config.length import STEPS
+from elastic_train.config.torchtitan_schema import OPEN_LENGTH
 from elastic_train.config.model.schema import SCRIPTED
 from elastic_train.config.schema import RunConfig
 from elastic_train.config.toml_text import NOT_UTF8
@@ -30,7 +32,6 @@ _OF_THE_RUN = (
     "validation.freq", "debug.seed", "debug.min_step_s",
 )  # fmt: skip
 _OF_TEXTS = ("training.dataset", "training.sources", "training.seq_len", "training.dataloader.", "model.hf_assets_path")
-_NO_LENGTH = "a script needs the length of its run: give --training.steps, before the script's name"
 
 
 class ScriptSettings(NamedTuple):
@@ -54,6 +55,7 @@ def for_script(given: Mapping[str, Setting]) -> ScriptSettings:
         "diloco.averaging": "gradients",
         "diloco.overlap_backward": False,
         "validation.enable": "validation.freq" in values,
+        STEPS: OPEN_LENGTH,
     }
     if values.get("diloco.averaging") == "updates":
         del usual["diloco.overlap_backward"]
@@ -66,7 +68,7 @@ def for_script(given: Mapping[str, Setting]) -> ScriptSettings:
     if "\0" not in command[0] and not NOT_UTF8.search(path := os.path.abspath(os.path.expanduser(command[0]))):
         settings[SCRIPT] = replace(given[SCRIPT], value=[path, *command[1:]])
     problems = [f"{key} would have no effect, as a script decides that itself: leave it out" for key in ignored]
-    return ScriptSettings(settings, problems + ([] if "training.steps" in values else [_NO_LENGTH]))
+    return ScriptSettings(settings, problems)
 
 
 def is_of_the_run(key: str) -> bool:
@@ -81,6 +83,11 @@ def _is_one_of(value: object, *others: object) -> bool:
 def reads_own_dataset(config: RunConfig) -> bool:
     """Return whether the run's data is a dataset that its script builds."""
     return bool(config.job.script) and config.training.dataset == OWN_DATASET
+
+
+def with_steps(config: RunConfig, steps: int) -> RunConfig:
+    """Return the config with another ``training.steps``."""
+    return replace(config, training=replace(config.training, steps=steps))
 
 
 def with_batch(config: RunConfig, batch_size: int, accumulate: int) -> RunConfig:

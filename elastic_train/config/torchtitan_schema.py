@@ -26,6 +26,9 @@ from elastic_train.config.section import (
 )
 from elastic_train.config.source_schema import Sources
 
+OPEN_LENGTH = 2**53
+"""The ``training.steps`` of a script that decides its length itself. Until it has, the run seems endless."""
+
 
 @section
 class JobConfig:
@@ -480,7 +483,8 @@ class TrainingConfig:
     """Gradient clipping: the maximum gradient norm."""
 
     steps: PositiveInt = 10000
-    """Inner steps of the whole run, counted once for all replicas."""
+    """Inner steps of the whole run, counted once for all replicas. With job.script they are those of each of its loops,
+    and without this key the script decides."""
 
     epochs: Positive | None = None
     """Passes of all replicas together over the training data, in place of training.steps; a flag for one overrides the

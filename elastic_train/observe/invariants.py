@@ -57,7 +57,7 @@ def no_step_is_lost(events: Sequence[Record]) -> Iterator[str]:
         name = event["event"]
         if name in ("failure_detected", "fenced"):
             failed.add(event["replica"])
-        elif name in ("sync_committed", "caught_up"):
+        elif name in ("sync_committed", "caught_up") and event["replica"] not in finished:
             counted[event["replica"]] = counted.get(event["replica"], 0) + event.get("tokens", 0)
         elif name == "replica_finished" and _key(event).incarnation == 0 and "tokens" in event:
             finished[event["replica"]] = event["tokens"]
@@ -90,6 +90,8 @@ def no_joiner_starts_from_scratch(events: Sequence[Record]) -> Iterator[str]:
             late.setdefault(_key(event), released)
         elif name == "heal_finished" and not is_own_state(event):
             healed.add(_key(event))
+        elif name == "stage_began":
+            released = False
         elif name == "run_restored":
             newest = dict(sorted(late))
             healed |= {IncarnationKey(slot, newest[slot]) for slot in newest if slot in event.get("replicas", ())}

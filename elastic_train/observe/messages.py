@@ -703,16 +703,15 @@ def _run_started(event: Record, run_state: RunState) -> str:
 
 def _script_joined(event: Record, run_state: RunState) -> str | None:
     facts, first = script_facts(event), run_state.script
-    if differing := [name for name, value in facts.items() if value != first[name]]:
-        values = ", ".join(f"{name} {facts[name]} instead of {first[name]}" for name in differing)
+    if differing := [name for name, value in facts.items() if value != first.get(name)]:
+        values = ", ".join(f"{name} {facts[name]} instead of {first.get(name)}" for name in differing)
         return f"warning: replica {event['replica']} has built another model or batch than the first one: {values}"
-    if event["replica"] != run_state.first_to_join or event.get("incarnation"):
-        return None
     trained, parameters = event.get("trained_parameters", 0), event.get("parameters", 0)
     text = f"the script trains {f'{trained:,} of ' * (trained < parameters)}{parameters:,} parameters"
     if event.get("samples"):
         epochs = event["tokens"] / event["samples"]
-        text += f" on {event['samples']:,} samples, {event['step_tokens']:,} in a step: {epochs:,.2f} epochs in all"
+        unit = event.get("unit", "samples")
+        text += f" on {event['samples']:,} {unit}, {event['step_tokens']:,} in a step: {epochs:,.2f} epochs in all"
     return text
 
 
@@ -772,6 +771,7 @@ FORMATTERS: Mapping[str, Callable[[Record, RunState], str | None]] = {
     "checkpoint_found": _checkpoint,
     "validated": _validated,
     "script_joined": _script_joined,
+    "stage_began": lambda e, _: f"stage {e['stage']} of the script began after step {e['inner_step']}",
     "data_repeats": lambda e, _: f"{e['source']} begins its second epoch: its data repeats from here on",
     "fault_injected": _fault_injected,
     "drain_started": _drain_started,

@@ -15,6 +15,7 @@ The run:
 - ``run_length``: counts the steps that ``training.epochs`` takes
 - ``run_start``: the first events of a run, with its tokens and the runs before it
 - ``run_attempt``: the common start of all replicas, and its barrier
+- ``stages``: takes a script from one loop to the next
 - ``run_end``: result and shutdown signals
 - ``lighthouse_supervisor``: restarts the Lighthouse and the registry
 - ``split_check``: reports living replicas whose commits differ

@@ -20,7 +20,7 @@ from elastic_train.orchestrator.actor_handle import ReplicaActorHandle, ReplicaA
 from elastic_train.replica.actor import ReplicaActor
 from elastic_train.replica.checkpoint.proof import WriteError, disprove
 from elastic_train.replica.health.failure import ReplicaFailure
-from elastic_train.replica.incarnation import Incarnation, SaveResult, SegmentOffsets, TrainEnd
+from elastic_train.replica.incarnation import Incarnation, SaveResult, ScriptEnd, SegmentOffsets, TrainEnd
 from elastic_train.replica.log_segments import SegmentRecords
 from elastic_train.storage.store_path import location
 
@@ -74,6 +74,8 @@ class ReplicaActorGroup:
         self._reported_end = -1
         """The newest incarnation whose end was reported to the registry."""
         self._lost: ReplicaActorHandle | None = None
+        self._keeps_ranks = False
+        """Whether the next ``start`` takes the present ranks over."""
         self._closed: list[ReplicaActorHandle] = []
         """The actors that have confirmed the end of their ranks."""
         self._growing: dict[int, asyncio.Task[None]] = {}
@@ -139,7 +141,24 @@ class ReplicaActorGroup:
         Raises:
             ReplicaActorLost: one of the actors is gone. Every method that calls them may raise this.
         """
-        self._incarnation_number = incarnation.number
+        self._incarnation_number, keeps_ranks, self._keeps_ranks = incarnation.number, self._keeps_ranks, False
+        port = await (self._take_over(incarnation) if keeps_ranks else self._prepare(incarnation))
+        if isinstance(port, ReplicaFailure):
+            return port
+        ready_times: list[float] | ReplicaFailure = await self._gather(
+            [handle.call(handle.actor.build, incarnation.number, port) for handle in self._handles]
+        )
+        if isinstance(ready_times, ReplicaFailure):
+            return ready_times
+        await self._emit("replica_ready", max(ready_times))
+        return None
+
+    def keep_ranks(self) -> None:
+        """After a stage of a script: let the next ``start`` take the ranks over, unless they have failed."""
+        self._keeps_ranks = self._lost is None and self._logged_failure < self._incarnation_number
+
+    async def _prepare(self, incarnation: Incarnation) -> int | ReplicaFailure:
+        """Replace the ranks. Return the port of their rendezvous store."""
         await self._wait_for_all([_kill_earlier(handle) for handle in self._handles])
         if not incarnation.is_successor:
             await self._report_end_once(incarnation.number - 1)
@@ -149,13 +168,17 @@ class ReplicaActorGroup:
         if isinstance(ports, ReplicaFailure):
             return ports
         await self._before_build()
-        ready_times: list[float] | ReplicaFailure = await self._gather(
-            [handle.call(handle.actor.build, incarnation.number, ports[0]) for handle in self._handles]
+        return ports[0]
+
+    async def _take_over(self, incarnation: Incarnation) -> int | ReplicaFailure:
+        """As ``_prepare``, with ranks that have met already. For the registry, closing their loop ends them."""
+        replies = await self._gather(
+            [handle.call(handle.actor.take_over, own) for handle, own in self._per_host(incarnation)]
         )
-        if isinstance(ready_times, ReplicaFailure):
-            return ready_times
-        await self._emit("replica_ready", max(ready_times))
-        return None
+        if isinstance(replies, ReplicaFailure):
+            return replies
+        await self._report_end_once(incarnation.number - 1)
+        return 0
 
     async def train(self, late: bool = False) -> TrainEnd | ReplicaFailure:
         """Train until the run ends or the replica drains; ``late`` as in ``ReplicaActor.train``."""
@@ -195,11 +218,15 @@ class ReplicaActorGroup:
         replies = await self._gather([handle.call(handle.actor.evaluate) for handle in self._handles])
         return replies if isinstance(replies, ReplicaFailure) else None
 
-    async def conclude(self) -> ReplicaFailure | None:
-        """Run what a script does after its loop."""
+    async def conclude(self) -> ScriptEnd | ReplicaFailure:
+        """Run what a script does after its loop. It has ended only if it has on all ranks."""
         await self._require_all()
-        replies = await self._gather([handle.call(handle.actor.conclude) for handle in self._handles])
-        return replies if isinstance(replies, ReplicaFailure) else None
+        by_host: list[list[ScriptEnd]] | ReplicaFailure = await self._gather(
+            [handle.call(handle.actor.conclude) for handle in self._handles]
+        )
+        if isinstance(by_host, ReplicaFailure):
+            return by_host
+        return ScriptEnd.NEXT_STAGE if any(ScriptEnd.NEXT_STAGE in ends for ends in by_host) else ScriptEnd.EXITED
 
     async def make_up_evaluation(self, outer_step: int) -> None:
         """Request an evaluation that another replica has lost."""

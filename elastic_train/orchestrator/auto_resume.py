@@ -21,6 +21,7 @@ from elastic_train import runtime
 from elastic_train.clock import SystemClock
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.length import STEPS
+from elastic_train.config.torchtitan_schema import OPEN_LENGTH
 from elastic_train.config.live import ConfigHistory
 from elastic_train.data.run_data import data_of
 from elastic_train.events import EventLog
@@ -266,16 +267,20 @@ def _lock_folder(config: RunConfig, run_dir: Path) -> Location:
 def _last_step(config: RunConfig, run: Location, checkpoints: list[Location]) -> float:
     """Return the step up to which a command wants that run trained. A checkpoint knows of changes to the live run."""
     steps: float = config.training.steps
+    if steps == OPEN_LENGTH:
+        # Only the script knows, and it has come to its end.
+        return 0
     if (epochs := config.training.epochs) is not None:
         data = data_of(run)
         has_more = data is not None and epochs > (data.epochs or math.inf)
         steps = math.inf if has_more else stored_settings(run, "training").get("steps", math.inf)
-    history = ConfigHistory()
+    history, first_step = ConfigHistory(), 0
     for path in checkpoints:
         with suppress(CorruptCheckpoint):
-            history = read_manifest(path).info.history
+            info = read_manifest(path).info
+            history, first_step = info.history, info.stage_first_step
     # As in ``ConfigHistory.for_resume``, a length that the run has had is no wish to go back to it.
-    return float(history.latest(STEPS, steps)) if steps in history.changes.get(STEPS, ()) else steps
+    return float(history.latest(STEPS, steps)) if steps in history.changes.get(STEPS, ()) else first_step + steps
 
 
 def _final_checkpoint(config: RunConfig, run: Location) -> Checkpoint | None:

@@ -58,10 +58,23 @@ class Validated(ControlEvent, name="validated"):
 
 @dataclass(frozen=True)
 class ScriptJoined(ControlEvent, name="script_joined"):
-    """The controller plans with that batch from now on."""
+    """The controller plans the stage with that batch and that end. Replicas that begin together must agree."""
 
+    replica: int
+    stage: int
+    steps: int
     batch_size: int
     accumulate: int
+    samples: int | None = None
+    data_digest: str | None = None
+
+
+@dataclass(frozen=True)
+class StageBegan(ControlEvent, name="stage_began"):
+    """These replicas have the model that the next evaluations are of."""
+
+    outer_step: int
+    replicas: list[int]
 
 
 @dataclass(frozen=True)

@@ -100,7 +100,7 @@ class EvaluationLedger:
             ):
                 self._versions.pop(event.replica, None)
                 self._give_up_request(event.replica)
-            case control_events.RunRestored():
+            case control_events.RunRestored() | control_events.StageBegan():
                 self._restore(event.outer_step, event.replicas)
 
     def _give_up_request(self, slot: int) -> None:

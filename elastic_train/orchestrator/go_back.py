@@ -32,6 +32,7 @@ from elastic_train.replica.checkpoint.storage import (
     valid_checkpoints,
 )
 from elastic_train.replica.checkpoint.unfinished import remove_folder
+from elastic_train.replica.stage import Stage
 from elastic_train.run_state.run_log import read_events_state
 from elastic_train.run_state.state import RunState
 from elastic_train.run_state.usual_loss import UsualLoss
@@ -68,8 +69,8 @@ class GoBack:
         self._usual_loss: UsualLoss | None = None
         """Before the last spike; None once that is over."""
         self._high_until = 0
-        self._proven_step = 0
-        """The step to which the run has gone back before."""
+        self._proven_step = self._stage.first_step
+        """The step to which the run has gone back before, or at which its stage began."""
         self._skipped_steps = 0
         """How many steps' data it has skipped there."""
         self._step_tokens = {0: self._tokens_of_next_step(0 if self._resumed is None else self._resumed.info.step)}
@@ -114,7 +115,9 @@ class GoBack:
             names, tokens = names_of(config, sources), tokens_to_come(sources, batches)
         seq_len = config.training.seq_len
         samples = tuple(math.ceil(count / seq_len) for count in tokens)
-        skip = DataSkip(tuple(await from_storage(samples_by_shard, checkpoint.path)), samples)
+        read = await from_storage(samples_by_shard, checkpoint.path)
+        # Each stage reads its data from the beginning.
+        skip = DataSkip(tuple(read if self._stage.has_written(checkpoint) else [0] * len(read)), samples)
         run.log.emit(
             "run_went_back",
             cause=cause,
@@ -131,6 +134,10 @@ class GoBack:
     @property
     def _config(self) -> RunConfig:
         return self._run.changes.committed.config
+
+    @property
+    def _stage(self) -> Stage:
+        return self._run.run_attempt.stage
 
     @property
     def _folder(self) -> Location:
@@ -158,13 +165,21 @@ class GoBack:
         match event["event"]:
             case "run_changed":
                 self._resize_from(event["inner_step"], event["step_tokens"])
-            case "loss_spiked" if self._usual_loss is None:
+            case "script_joined" if not self._run.run_attempt.barrier.is_open:
+                # Only now is the size of a step known.
+                first_step = self._run.changes.committed.schedule.first_step
+                self._resize_from(first_step, self._tokens_of_next_step(first_step))
+            case "stage_began" if self._run.run_attempt.is_first_of_stage:
+                # Its loss has another level, and its first state needs no proof.
+                self._losses, self._usual_loss = {}, None
+                self._proven_step, self._skipped_steps = event["inner_step"], 0
+            case "loss_spiked" if self._usual_loss is None and event["inner_step"] > self._stage.first_step:
                 self._usual_loss = UsualLoss.of_spike(event.get("usual_loss"), event.get("margin"))
                 self._high_until = event["inner_step"]
             case "run_restored" | "syncs_lost":
                 self._resize_from(event["inner_step"], self._tokens_of_next_step(event["inner_step"]))
                 self._losses = {step: loss for step, loss in self._losses.items() if step <= event["inner_step"]}
-            case "sync_committed" if event.get("loss") is not None:
+            case "sync_committed" if event.get("loss") is not None and event["inner_step"] > self._stage.first_step:
                 self._add_loss(event["inner_step"], event["loss"])
 
     def _add_loss(self, step: int, loss: float) -> None:
@@ -185,7 +200,8 @@ class GoBack:
 
     def _candidates(self) -> Iterator[Location]:
         """Return the checkpoints from before the bad stretch, the best first. The iterator reads the storage."""
-        resumed = [] if self._resumed is None else [StepFolder(self._resumed.info.step, self._resumed.path)]
+        starts = filter(None, [self._resumed, *self._stage.finished[-1:]])
+        resumed, first_step = [StepFolder(start.info.step, start.path) for start in starts], self._stage.first_step
         if self._usual_loss is None:
             usual = [*self._losses, *(step for step, _ in resumed)]
         else:
@@ -195,7 +211,7 @@ class GoBack:
         proven, folder = max(self._proven_step, last_usual - self._interval), self._folder
 
         def find() -> Iterator[Location]:
-            checkpoints = [*checkpoints_in(folder), *resumed]
+            checkpoints = [each for each in (*checkpoints_in(folder), *resumed) if each.step >= first_step]
             yield from (path for step, path in checkpoints if step <= proven)
             yield from (path for step, path in reversed(checkpoints) if proven < step <= last_usual)
 

@@ -19,6 +19,7 @@ from elastic_train.config.live import (
     settings_text,
 )
 from elastic_train.config.outer_settings import MOMENTUM_KEYS
+from elastic_train.config.script import with_steps
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
 
 
@@ -75,4 +76,7 @@ def inherit(config: RunConfig, info: CheckpointInfo, flags: Collection[str]) -> 
         ) from error
     if named := [key for key in settings if key != LATER_INTERVALS or SYNC_EVERY not in settings]:
         notes.append(f"as changed in the resumed run: {settings_text(changed, named)}; a flag overrides that")
+    if config.job.script:
+        # The key is the length of each stage, and the change has moved only the end of one (``last_step_of``).
+        changed = with_steps(changed, config.training.steps)
     return Inherited(changed, history, tuple(notes))

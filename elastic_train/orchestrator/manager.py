@@ -33,6 +33,7 @@ from elastic_train.orchestrator.scheduler.worker_command import unset_variables_
 from elastic_train.orchestrator.slot import ReplicaSlot, SlotEnd
 from elastic_train.orchestrator.slots import SlotSet
 from elastic_train.orchestrator.split_check import SplitCheck
+from elastic_train.orchestrator.stages import Stages
 from elastic_train.orchestrator.wandb_run import WandbRun
 from elastic_train.run_state.state import RunState
 
@@ -41,8 +42,6 @@ logger = logging.getLogger(__name__)
 _MERGE_S = 0.2
 _EVENT_WAIT_S = 30.0
 _POLL_S = 0.5
-_EXCEPTIONS_AFTER_LOOP = 3
-"""Once so many replicas have raised one after the loop of their script, the script is probably the cause."""
 
 _IN_THE_RUN = frozenset({ReplicaState.RUNNING, ReplicaState.DRAINING})
 """States in which a replica may yet train to the end."""
@@ -71,6 +70,8 @@ class OrchestrationManager:
         self._control = ControlServer(self._answer)
         self._control.follow(run.log, self._run_state)
         self._wandb = WandbRun(run, self._run_state)
+        self._restorer = Restorer(run, self._slots, self._merge_all)
+        self._stages = Stages(run, self._slot_set, self._restorer)
         self._background: list[asyncio.Task[None]] = []
         self._supervising: list[asyncio.Task[Any]] = []
         """The tasks that supervise replicas and services. They outlive a failure of the run, until it has drained."""
@@ -155,8 +156,8 @@ class OrchestrationManager:
         return done.pop().result()
 
     async def _restore(self) -> RunResult:
-        run_result = await Restorer(self._run, self._slots, self._merge_all).supervise()
-        return await self._conclude() if run_result.status == "succeeded" else run_result
+        run_result = await self._restorer.supervise()
+        return self._stages.end_without_replicas() if run_result.status == "succeeded" else run_result
 
     async def _wait_for_slots(self) -> RunResult:
         """Wait for the slots to end, and have the last state written.
@@ -164,7 +165,7 @@ class OrchestrationManager:
         After the first has finished training, the others get a deadline. They are ended only once that state is
         written, since they must go on if the finished ones are lost.
         """
-        loop, config, running = asyncio.get_running_loop(), self._run.config, self._slot_set.tasks
+        loop, running = asyncio.get_running_loop(), self._slot_set.tasks
         finished_at: float | None = None
         slot_end: SlotEnd | None = None
         stop: SlotEnd | None = None
@@ -182,37 +183,47 @@ class OrchestrationManager:
             finished, finished_at = [slot for slot in self._slots if slot.finished], finished_at or loop.time()
             if any(self._is_awaited(slot, finished[0], loop.time() - finished_at) for slot in running.values()):
                 continue
-            if await write_last_state(self._run, finished, full=not config.checkpoint.last_save_model_only):
-                # The task of a slot that has ended is about to return.
-                for task, slot in running.items():
-                    if not slot.state.is_end:
-                        task.cancel()
-                        slot.apply(Trigger.PEERS_FINISHED)
-                await self._run.evaluations.evaluate_end(finished)
-                return await self._conclude()
+            if await self._write_end(finished):
+                if (run_result := await self._end_stage(finished)) is not None:
+                    return run_result
+                has_lost_writers, finished_at = False, None
+                continue
             has_lost_writers, finished_at = True, None
             for slot in finished:
                 self._slot_set.track(slot.restart_after_lost_end(), slot)
         if stop is not None:
             if has_lost_writers and await accept_written_end(self._run):
-                return await self._conclude()
+                return self._stages.end_without_replicas()
             return RunResult(status="failed", cause=stop.cause, reason=stop.reason)
         if slot_end is not None and slot_end.cause is not None:
             return RunResult(status="failed", cause=slot_end.cause, reason=f"no replica is left: {slot_end.reason}")
         return RunResult(status="failed", cause="exception", reason="no replica could write the last state")
 
-    async def _conclude(self) -> RunResult:
-        """Have one replica run the rest of its script, which may change the model. If it fails, ask the next."""
+    async def _write_end(self, finished: list[ReplicaSlot]) -> bool:
+        """Have the state of the last step written, unless a restore has loaded it. False: all writers are lost."""
+        run_attempt = self._run.run_attempt
+        if run_attempt.number and run_attempt.first_outer_step == finished[0].outer_step:
+            return True
+        return await write_last_state(self._run, finished, full=not self._run.config.checkpoint.last_save_model_only)
+
+    async def _end_stage(self, finished: list[ReplicaSlot]) -> RunResult | None:
+        """Do what follows the last write. Return the run's result; None if a script goes on in another run attempt."""
         if not self._run.config.job.script:
+            self._end_other_slots()
+            await self._run.evaluations.evaluate_end(finished)
             return RunResult(status="succeeded")
-        cause, error, exceptions = "proc_exit", "no replica was left for it", 0
-        for slot in self._slots:
-            if slot.finished and exceptions < _EXCEPTIONS_AFTER_LOOP:
-                if (failure := await slot.conclude()) is None:
-                    return RunResult(status="succeeded")
-                cause, error, exceptions = failure.cause, failure.error, exceptions + bool(failure.traceback)
-        reason = f"all steps are trained and in the checkpoint, but the script failed after its loop: {error}"
-        return RunResult(status="failed", cause=cause, reason=reason)
+        self._run.run_attempt.halt()
+        await self._run.evaluations.evaluate_end(finished)
+        if (run_result := await self._stages.conclude()) is not None:
+            self._end_other_slots()
+        return run_result
+
+    def _end_other_slots(self) -> None:
+        # The task of a slot that has ended is about to return.
+        for task, slot in self._slot_set.tasks.items():
+            if not slot.state.is_end:
+                task.cancel()
+                slot.apply(Trigger.PEERS_FINISHED)
 
     def _is_awaited(self, slot: ReplicaSlot, finished: ReplicaSlot, waited_s: float) -> bool:
         """Return whether the last write waits for a slot. One that it needs for nothing gets only the grace window."""

@@ -102,6 +102,8 @@ class Requests:
             raise ConfigError(f'a run with diloco.engine = "{diloco.engine}" cannot change: that takes {engines}')
         if not self._slots.has_started.is_set():
             raise EnvironmentProblem("the run has not started its replicas yet: try again in a moment")
+        if self._run.run_attempt.is_halted and not self._run.draining:
+            raise EnvironmentProblem("the script has left its loop: ask again if it comes to another")
         if self._slots.is_ending or not self._slots.tasks:
             raise EnvironmentProblem("the run is ending, and takes no more changes: make them at a resume")
 
@@ -228,10 +230,12 @@ class Requests:
             )
         named = [key for key in settings if key != LATER_INTERVALS or settings[key] or key in values]
         asked = settings_text(with_settings(changes.wanted, settings), named)
-        before, change = changes.wanted, changes.set(settings)
+        before, change, stage = changes.wanted, changes.set(settings), run.run_attempt.stage
 
         def poll() -> _Outcome | None:
             live = run.changes.committed
+            if STEPS in settings and run.run_attempt.stage is not stage:
+                return _Outcome(False, f"stage {stage.number} has ended before {STEPS} could move its end")
             if live.revision.number < change:
                 return None
             step = live.schedule.start(live.revision.outer_step)

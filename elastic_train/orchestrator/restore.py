@@ -25,19 +25,22 @@ from pathlib import Path
 from elastic_train.config import RunConfig
 from elastic_train.config.engines import resumable_engines_text
 from elastic_train.config.length import STEPS
-from elastic_train.data.skips import DataSkip, skips_in
+from elastic_train.config.script import with_steps
+from elastic_train.data.skips import DataSkip
 from elastic_train.futures import cancel_all, from_storage
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.orchestrator.drain import ask_to_leave, wait_for_joiners
 from elastic_train.orchestrator.go_back import GoBack
 from elastic_train.orchestrator.last_state import newest_in, wait_for_orphan_writes
 from elastic_train.orchestrator.restart_policy import RequestRestore, RunFailure, Stop, decide_restore
-from elastic_train.orchestrator.run_attempt import RunAttempt, StartBarrier
+from elastic_train.orchestrator.run_attempt import RunAttempt, RunAttemptEnded, StartBarrier
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.run_end import RunResult
+from elastic_train.orchestrator.run_start import log_stage
 from elastic_train.orchestrator.slot import ReplicaSlot
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo, CorruptCheckpoint
 from elastic_train.replica.checkpoint.storage import Checkpoint, check, step_folders, valid_checkpoints
+from elastic_train.replica.stage import Stage
 from elastic_train.storage.store_path import Location, StoreRefused, location
 
 logger = logging.getLogger(__name__)
@@ -62,17 +65,34 @@ class Restorer:
 
     async def supervise(self) -> RunResult:
         """Start each run attempt, and begin the next when it fails. Return when no restore can help, or is needed."""
-        run = self._run
         while True:
-            run_attempt = run.run_attempt
-            run_result = await self._open_barrier(run_attempt)
-            if run_result is not None:
-                return run_result
-            began = run.clock.monotonic()
-            restore_request = await self._wait_until_lost(run_attempt)
-            run_result = await self._restore(run_attempt, restore_request, healthy_s=run.clock.monotonic() - began)
-            if run_result is not None:
-                return run_result
+            run_attempt = self._run.run_attempt
+            try:
+                if (run_result := await run_attempt.run_until_ended(self._supervise(run_attempt))) is not None:
+                    return run_result
+            except RunAttemptEnded:
+                await run_attempt.wait_while_halted()
+
+    async def grant(self, request: RequestRestore, checkpoint: Checkpoint) -> bool:
+        """Return whether the run may restore a halted attempt's last checkpoint, after the backoff for that."""
+        run, outer_step = self._run, checkpoint.info.outer_step
+        failure = RunFailure(
+            cause=request.cause, reason=request.reason, outer_step=outer_step, no_checkpoint_reason="", healthy_s=0.0
+        )
+        decision = decide_restore(failure, self._history, recovery=run.config.recovery, jitter=run.jitter.random())
+        if isinstance(decision, Stop):
+            return False
+        self._history.append(failure)
+        run.log.emit("note", text=f"{request.reason}: all replicas begin again from {checkpoint.path}")
+        await asyncio.sleep(decision.delay_s)
+        return not run.draining
+
+    async def _supervise(self, run_attempt: RunAttempt) -> RunResult | None:
+        if (run_result := await self._open_barrier(run_attempt)) is not None:
+            return run_result
+        began = self._run.clock.monotonic()
+        restore_request = await self._wait_until_lost(run_attempt)
+        return await self._restore(run_attempt, restore_request, healthy_s=self._run.clock.monotonic() - began)
 
     async def _restore(self, run_attempt: RunAttempt, request: RequestRestore, *, healthy_s: float) -> RunResult | None:
         """Begin the next run attempt from the newest checkpoint. Return the run's result if it ends instead."""
@@ -89,6 +109,8 @@ class Restorer:
             checkpoint, remarks = await from_storage(
                 last_checkpoint, run.changes.committed.config, run.folder.path, self._resumed_checkpoint, earlier
             )
+        if checkpoint is not None and checkpoint.info.step < run_attempt.stage.first_step:
+            checkpoint, remarks = None, f"the last checkpoint of stage {run_attempt.stage.number - 1} is lost; {remarks}"
         failure = RunFailure(
             cause=request.cause,
             reason=request.reason,
@@ -113,23 +135,27 @@ class Restorer:
             return RunResult(status="failed", cause=decision.cause, reason=decision.reason)
         assert checkpoint is not None, "without one the decision is to stop"
         self._history.append(failure)
-        # An older checkpoint than the one that the attempt began from lacks some.
-        skips = run_attempt.skips[len(skips_in(checkpoint.info.origin)) :]
+        skips = run_attempt.skips_beyond(checkpoint)
         if good is not None:
             failures = (slot.last_failure for slot in self._slots if slot.last_failure is not None)
             failed_step = max((failure.step for failure in failures if failure.cause == request.cause), default=0)
             skips += (await self._go_back.plan_skip(good, request.cause, failed_step),)
             for slot in self._slots:
                 slot.forgive(request.cause)
-        self._begin_run_attempt(checkpoint, skips)
+        begin_run_attempt(run, self._slots, checkpoint, skips, run_attempt.stage)
         return None
 
     async def _open_barrier(self, run_attempt: RunAttempt) -> RunResult | None:
         """Open the start barrier. Return the run's result if the run attempt cannot start."""
-        orchestrator = self._run.config.orchestrator
-        opening = asyncio.ensure_future(
-            run_attempt.barrier.open_when_ready(orchestrator.start_timeout_s, self._run.config.lighthouse.min_replicas)
-        )
+        config = self._run.config
+
+        async def open_when_ready() -> frozenset[int]:
+            # While one of those lives, the registry would make it a donor of the last stage's state.
+            await self._run.wait_until_dead(run_attempt.finished_before)
+            timeout_s = config.orchestrator.start_timeout_s
+            return await run_attempt.barrier.open_when_ready(timeout_s, config.lighthouse.min_replicas)
+
+        opening = asyncio.ensure_future(open_when_ready())
         requested = asyncio.ensure_future(run_attempt.wait_for_restore_request())
         try:
             await asyncio.wait({opening, requested}, return_when=asyncio.FIRST_COMPLETED)
@@ -145,7 +171,8 @@ class Restorer:
             )
         finally:
             await cancel_all([opening, requested])
-        if (checkpoint := run_attempt.checkpoint) is not None:
+        self._run.changes.log_start()
+        if (checkpoint := run_attempt.checkpoint) is not None and not run_attempt.is_first_of_stage:
             self._run.log.emit(
                 "run_restored",
                 outer_step=checkpoint.info.outer_step,
@@ -251,31 +278,42 @@ class Restorer:
         await wait_for_orphan_writes(self._run, run_attempt)
         return not await wait_for_joiners(self._run, self._slots, self._merge_all, is_held)
 
-    def _begin_run_attempt(self, checkpoint: Checkpoint, new_skips: tuple[DataSkip, ...]) -> None:
-        previous = self._run.run_attempt
-        self._run.changes.restart_from(checkpoint)
-        barrier = StartBarrier(len(self._slots))
-        # A new replica may wait in the scheduler's queue for hours. It can join later.
-        awaited = [slot for slot in self._slots if slot.stays and (slot.has_trained or slot.allocation is not None)]
-        for slot in self._slots:
-            if slot not in awaited:
-                barrier.remove(slot.slot)
-            if slot.stays and slot.allocation is None:
-                barrier.mark_blocked(slot.slot)
-        self._run.run_attempt = RunAttempt(
-            barrier=barrier,
-            number=previous.number + 1,
-            checkpoint=checkpoint,
-            new_skips=new_skips,
-            quorums_before=max(previous.quorums_before, previous.highest_quorum_id),
-        )
-        previous.end()
+
+def begin_run_attempt(
+    run: RunContext, slots: Sequence[ReplicaSlot], checkpoint: Checkpoint, new_skips: tuple[DataSkip, ...], stage: Stage
+) -> None:
+    """Replace the present run attempt by one of that stage."""
+    previous = run.run_attempt
+    barrier = StartBarrier(len(slots))
+    # A new replica may wait in the scheduler's queue for hours. It can join later.
+    awaited = [slot for slot in slots if slot.stays and (slot.has_trained or slot.allocation is not None)]
+    for slot in slots:
+        if slot not in awaited:
+            barrier.remove(slot.slot)
+        if slot.stays and slot.allocation is None:
+            barrier.mark_blocked(slot.slot)
+    run.run_attempt = RunAttempt(
+        barrier=barrier,
+        number=previous.number + 1,
+        stage=stage,
+        finished_before=dict(run.ready_incarnations) if previous.is_halted else {},
+        checkpoint=checkpoint,
+        new_skips=new_skips,
+        quorums_before=max(previous.quorums_before, previous.highest_quorum_id),
+    )
+    if stage is not previous.stage:
+        run.changes.begin_stage(stage)
+        log_stage(run, [slot.slot for slot in awaited])
+    run.changes.restart_from(checkpoint)
+    previous.end()
 
 
 async def accept_written_end(run: RunContext) -> bool:
     """Return whether lost replicas have written the last step, and log that."""
-    info = await from_storage(_written_end, run.config, run.folder.path, run.run_attempt)
-    if info is None:
+    config = with_steps(run.config, run.changes.planned_end)
+    info = await from_storage(_written_end, config, run.folder.path, run.run_attempt)
+    # A script has more to do, for which a restore brings its replicas back.
+    if info is None or (config.job.script and info.full and config.diloco.traits.is_resumable):
         return False
     schedule = run.changes.committed.schedule
     text = f"the replicas were lost after the last step, but have written step {info.step}"

@@ -16,6 +16,8 @@ from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, to_
 from elastic_train.config.derived import global_step_tokens, learning_rate
 from elastic_train.config.engines import recorded_traits, resumable_engines_text
 from elastic_train.config.keys import value_text
+from elastic_train.config.length import STEPS
+from elastic_train.config.torchtitan_schema import OPEN_LENGTH
 from elastic_train.config.live import with_settings
 from elastic_train.config.mixture import training_sources
 from elastic_train.config.model.schema import continuing, model_in
@@ -44,6 +46,7 @@ from elastic_train.replica.checkpoint.storage import (
     step_folders,
     valid_checkpoints,
 )
+from elastic_train.replica.stage import last_step_after
 from elastic_train.run_state.job_record import JobRecord
 from elastic_train.run_state.lineage import FolderOwner, config_in, owner_of, stored_settings, take_folder
 from elastic_train.storage.store_path import Location, StorePath, location
@@ -282,10 +285,13 @@ def _check_fit(checkpoint: Checkpoint, config: RunConfig) -> None:
         )
     # The steps of a submitted job's epochs are not counted yet.
     # Of a script, the lines after the loop may be left.
-    if config.training.epochs is None and checkpoint.info.step >= config.training.steps + bool(config.job.script):
+    info = checkpoint.info
+    if config.training.epochs is None and info.step >= last_step_after(info, config) + bool(config.job.script):
+        of_stage = f" of stage {len(info.stage_ends) + 1}" if info.stage_ends else ""
         raise ConfigError(
-            f"the checkpoint {checkpoint.path} is of step {checkpoint.info.step} and training.steps is "
-            f"{config.training.steps}: raise training.steps or training.epochs, which count from step 0"
+            f"the checkpoint {checkpoint.path} is of step {info.step - info.stage_first_step}{of_stage} and "
+            f"training.steps is {config.training.steps}: raise training.steps or training.epochs, which count from "
+            "step 0"
         )
 
 
@@ -317,8 +323,11 @@ def resume_notes(
     # What lies beside a copy is not this run's to comment on.
     folders = [folder for folder, path in path_by_folder.items() if folder == run_checkpoints or not is_copy(path)]
     pruned_folders = {folder.resolve() for folder in pruned}
+    # A flag may yet undo a change of a script's end.
+    is_open = config.training.steps == OPEN_LENGTH or (config.job.script and STEPS in checkpoint.info.history.changes)
+    of_last = "" if is_open else f" of {last_step_after(checkpoint.info, config)}"
     return [
-        f"the run goes on from {checkpoint.path} (step {checkpoint.info.step} of {config.training.steps})",
+        f"the run goes on from {checkpoint.path} (step {checkpoint.info.step}{of_last})",
         *([] if names_checkpoint(config, resume) else continuation_notes(checkpoint, resumes=True)),
         *_averaging_notes(config, checkpoint),
         *_interval_notes(config, checkpoint),

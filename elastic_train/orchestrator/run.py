@@ -58,6 +58,7 @@ from elastic_train.release import code_digest, full_version
 from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.replica.log_segments import keep_segments
 from elastic_train.replica.own_code.archive import CODE_FILE
+from elastic_train.replica.stage import Stage, find_stage
 from elastic_train.replica.startup.fork_folder import server_socket
 from elastic_train.replica.startup.fork_supervisor import ForkSupervisor, rank_modules
 from elastic_train.replica.startup.warm_start import serving_if_slow
@@ -174,7 +175,7 @@ def _check_and_run(
             with suppress(EnvironmentProblem, OSError):
                 start_imports()
 
-        config, checkpoint, start_notes = _find_starting_point(config, resume, run_dir, job, on_wait)
+        config, checkpoint, stage, start_notes = _find_starting_point(config, resume, run_dir, job, on_wait)
         folder = reserve()
         start_imports()
         data, data_notes = _prepare_data(config, checkpoint, view.show_progress)
@@ -200,7 +201,7 @@ def _check_and_run(
                 keep_segments(local_slots, config.orchestrator.procs_per_replica),
             ):
                 return asyncio.run(
-                    _run(addressed, history, data, code, (*notes, *start_notes), folder, name, checkpoint, view)
+                    _run(addressed, history, data, code, (*notes, *start_notes), folder, name, checkpoint, stage, view)
                 )
         finally:
             view.stop()
@@ -209,6 +210,7 @@ def _check_and_run(
 class _StartingPoint(NamedTuple):
     config: RunConfig
     checkpoint: Checkpoint | None
+    stage: Stage
     notes: list[str]
 
 
@@ -222,15 +224,17 @@ def _find_starting_point(
     """Return the config with all that it inherits, the checkpoint to go on from, and notes for the user."""
     if resume is None:
         refuse_step_without_run(config)
-        checkpoint = None
+        checkpoint, stage = None, Stage()
         config, start_notes = find_initial_weights(config)
     else:
         if job is None and not names_checkpoint(config, resume):
             await_orphans(config, resume, on_wait, SystemClock())
         pruned = job.checkpoint_folders(run_dir.parent) if job is not None and run_dir is not None else []
         config, checkpoint, start_notes = resumption(config, resume, pruned)
+        stage = find_stage(checkpoint, [*(path.parent for _, path in leading_to(checkpoint)), *pruned])
+        start_notes += [f"keep {each.path}: each start of the script loads it" for each in stage.finished]
     config = without_load_step(config)
-    return _StartingPoint(config, checkpoint, start_notes)
+    return _StartingPoint(config, checkpoint, stage, start_notes)
 
 
 def _code_notes(code: bytes, resume: Location | None) -> Iterator[str]:
@@ -306,6 +310,7 @@ async def _run(
     folder: run_folder.RunFolder,
     name: str,
     checkpoint: Checkpoint | None,
+    stage: Stage,
     view: View,
 ) -> RunResult:
     signals = ShutdownSignals()
@@ -341,7 +346,7 @@ async def _run(
         clock=clock,
         scheduler=scheduler,
         run_attempt=RunAttempt(
-            barrier=StartBarrier(history.latest(REPLICAS, config.orchestrator.replicas)), checkpoint=checkpoint
+            barrier=StartBarrier(history.latest(REPLICAS, config.orchestrator.replicas)), stage=stage, checkpoint=checkpoint
         ),
         on_metrics=[view.on_metrics],
     )

@@ -2,13 +2,13 @@
 
 Ready replicas wait at the start barrier until it opens for all. A later replica is a joiner: it gets its state from
 a donor, never from scratch. The attempt ends when the run cannot continue from the replicas' state. All replicas then
-restart in the next attempt.
+restart in the next attempt. Each further stage of a script begins with an attempt too (``stages``).
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Mapping
 from dataclasses import dataclass, field
 from typing import TypeVar
 
@@ -18,6 +18,7 @@ from elastic_train.futures import loop_time
 from elastic_train.orchestrator.restart_policy import RequestRestore
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
 from elastic_train.replica.checkpoint.storage import Checkpoint
+from elastic_train.replica.stage import Stage
 
 _Result = TypeVar("_Result")
 
@@ -35,6 +36,7 @@ class StartBarrier:
         self._blocked: set[int] = set()
         self._unblocked_once: set[int] = set()
         self._must_restart_timeout = False
+        self._stays_closed = False
 
     @property
     def is_open(self) -> bool:
@@ -73,6 +75,10 @@ class StartBarrier:
         self._blocked.discard(slot)
         self._change.set()
 
+    def keep_closed(self) -> None:
+        """Let no slot through any more, as the run is about to fail."""
+        self._stays_closed = True
+
     async def open_when_ready(self, timeout_s: float, min_slots: int) -> frozenset[int]:
         """Open when all slots are ready, or for the ready ones after the timeout.
 
@@ -105,7 +111,7 @@ class StartBarrier:
     def _is_complete(self, min_slots: int) -> bool:
         """A slot that ``scale`` has added is not expected before it has hosts, unless too few would start."""
         needs_more = len(self._ready) < min_slots and bool(self._blocked)
-        return bool(self._expected) and self._ready >= self._expected and not needs_more
+        return bool(self._expected) and self._ready >= self._expected and not (needs_more or self._stays_closed)
 
 
 class RunAttemptEnded(Exception):
@@ -118,7 +124,10 @@ class RunAttempt:
 
     barrier: StartBarrier
     number: int = 0
-    """Number of restores before this attempt."""
+    """Number of attempts before this one."""
+    stage: Stage = field(default_factory=Stage)
+    finished_before: Mapping[int, int] = field(default_factory=dict)
+    """By slot, the last incarnation of the attempt before, if that has trained to its end. These must end first."""
     checkpoint: Checkpoint | None = None
     """The checkpoint that it starts from; None: new parameters."""
     new_skips: tuple[DataSkip, ...] = ()
@@ -155,6 +164,7 @@ class RunAttempt:
     """The first request to restore."""
     _restore_requested: asyncio.Event = field(default_factory=asyncio.Event)
     _ended: asyncio.Event = field(default_factory=asyncio.Event)
+    _replaced: asyncio.Event = field(default_factory=asyncio.Event)
 
     @property
     def first_outer_step(self) -> int:
@@ -164,7 +174,20 @@ class RunAttempt:
     @property
     def skips(self) -> tuple[DataSkip, ...]:
         """All stretches of data that the run leaves out."""
-        return (*(() if self.checkpoint is None else skips_in(self.checkpoint.info.origin)), *self.new_skips)
+        return (*self._skips_in(self.checkpoint), *self.new_skips)
+
+    def skips_beyond(self, checkpoint: Checkpoint) -> tuple[DataSkip, ...]:
+        """Return the ``skips`` that a checkpoint lacks. One that is older than the attempt's own may lack any."""
+        return self.skips[len(self._skips_in(checkpoint)) :]
+
+    def _skips_in(self, checkpoint: Checkpoint | None) -> tuple[DataSkip, ...]:
+        # Those of an earlier stage are in other data.
+        return skips_in(checkpoint.info.origin) if checkpoint and self.stage.has_written(checkpoint) else ()
+
+    @property
+    def is_first_of_stage(self) -> bool:
+        """Whether it begins a further stage of a script, for which its replicas load no checkpoint."""
+        return self.number == self.stage.first_attempt > 0
 
     @property
     def stored_step(self) -> int:
@@ -206,9 +229,24 @@ class RunAttempt:
         assert self.restore_request is not None
         return self.restore_request
 
+    @property
+    def is_halted(self) -> bool:
+        return self._ended.is_set() and not self._replaced.is_set()
+
+    def halt(self) -> None:
+        """End this attempt after its last step, while it is open whether another follows."""
+        self.is_closing = True
+        self._ended.set()
+
     def end(self) -> None:
         """End this attempt. The next one must exist already."""
         self._ended.set()
+        self._replaced.set()
+
+    async def wait_while_halted(self) -> None:
+        """If this attempt has ended, wait until the next one exists. The end of the run cancels that wait."""
+        if self.is_halted:
+            await self._replaced.wait()
 
     async def wait_until_ended(self) -> None:
         """Wait until this attempt has ended."""

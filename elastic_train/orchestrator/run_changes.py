@@ -8,14 +8,17 @@ from functools import partial
 from typing import Any
 
 from elastic_train.config import RunConfig
+from elastic_train.config.length import STEPS
+from elastic_train.config.torchtitan_schema import OPEN_LENGTH
 from elastic_train.config.live import REPLICAS, ConfigHistory, Settings, with_settings
-from elastic_train.config.script import with_batch
+from elastic_train.config.script import with_batch, with_steps
 from elastic_train.diloco.revision import LiveConfig, Revision
 from elastic_train.events import EventLog, Record
 from elastic_train.lighthouse.members import RunChange
 from elastic_train.orchestrator.control_events import RunChanged, ScriptJoined, control_event
 from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.replica.incarnation import schedule_of
+from elastic_train.replica.stage import Stage, last_step_of
 
 
 class RunChanges:
@@ -29,8 +32,13 @@ class RunChanges:
         log: EventLog,
         publish: Callable[[RunChange], None],
     ) -> None:
-        self._config = config
-        self._history = history
+        self._given = config
+        self.history = history
+        """Of the runs that this one has resumed, as far as it holds for the present stage."""
+        self._stage_number = 1 if checkpoint is None else len(checkpoint.info.stage_ends) + 1
+        first_step = 0 if checkpoint is None else checkpoint.info.stage_first_step
+        self._config = config = with_steps(config, last_step_of(config, history, first_step))
+        self._is_start_logged = False
         self._log = log
         self._publish = publish
         self._changes: list[RunChange] = []
@@ -44,6 +52,11 @@ class RunChanges:
         self.start = self.committed.revision
         """The revision that the present run attempt has begun with."""
         log.subscribe(self._on_event)
+
+    @property
+    def planned_end(self) -> int:
+        """The last step of the present stage before this run's changes; ``OPEN_LENGTH`` until its script has joined."""
+        return self._config.training.steps
 
     def add(self, slot: int) -> int:
         """Give a slot a share of the data, unless it has one. Return the number of the change that does so."""
@@ -73,17 +86,34 @@ class RunChanges:
 
     def restart_from(self, checkpoint: Checkpoint) -> None:
         """Begin a run attempt. It has all changes from its first step on, also those made after the checkpoint."""
-        self.committed = self._begin(checkpoint)
-        self.start = self.committed.revision
+        was_last = checkpoint.info.step == self.committed.schedule.steps
+        self.committed = live = self._begin(checkpoint)
+        if was_last and STEPS in live.revision.settings:
+            # Only the lines after a script's loop are left. ``take`` would add a step.
+            live.load(replace(live.revision, settings={**live.revision.settings, STEPS: checkpoint.info.step}))
+        self.start, self._is_start_logged = live.revision, False
         self.log_start()
 
+    def begin_stage(self, stage: Stage) -> None:
+        """Plan for another stage, before ``restart_from``. All changes hold on, but those of the last one's end."""
+        self._changes = [replace(change, settings=_without_steps(change.settings)) for change in self._changes]
+        self.history = replace(self.history, changes=_without_steps(self.history.changes))
+        self._stage_number = stage.number
+        self._plan_until(last_step_of(self._given, self.history, stage.first_step))
+
     def log_start(self) -> None:
-        """Log the revision that the run attempt begins with, if that differs from the config."""
-        if self.start.number or self.start.settings:
+        """Log the revision that the run attempt begins with, if that differs from the config, once its end is known."""
+        if (self.start.number or self.start.settings) and self.planned_end != OPEN_LENGTH and not self._is_start_logged:
+            self._is_start_logged = True
             self._log.emit("run_changed", **self.committed.event_fields())
 
+    def _plan_until(self, last_step: int) -> None:
+        self._config = with_steps(self._config, last_step)
+        if not any(STEPS in change.settings for change in self._changes):
+            self.wanted = with_steps(self.wanted, last_step)
+
     def _begin(self, checkpoint: Checkpoint | None) -> LiveConfig:
-        schedule = schedule_of(self._config, checkpoint)
+        self._checkpoint, schedule = checkpoint, schedule_of(self._config, checkpoint)
         live = LiveConfig(self._config, schedule, self._first)
         if self._changes or self._first.settings:
             live.take(self._changes, schedule.first, None)
@@ -91,7 +121,7 @@ class RunChanges:
 
     def _settings_for(self, size: int) -> dict[str, Any]:
         """Return the settings that make ``size`` the planned number of replicas."""
-        return {} if size == self.wanted.orchestrator.replicas else self._history.settings_for(size, self.wanted)
+        return {} if size == self.wanted.orchestrator.replicas else self.history.settings_for(size, self.wanted)
 
     def _post(self, **fields: Any) -> int:
         change = replace(RunChange(number=len(self._changes) + 1), **fields)
@@ -105,8 +135,16 @@ class RunChanges:
         event, lowest = control_event(record), max(self.start.number + 1, self.committed.revision.number)
         if isinstance(event, RunChanged) and event.revision >= lowest:
             self.committed.load(Revision.from_fields(record))
-        elif isinstance(event, ScriptJoined):
+        elif isinstance(event, ScriptJoined) and event.stage == self._stage_number:
+            if self.planned_end == OPEN_LENGTH:
+                self._plan_until(event.steps)
+                schedule = schedule_of(self._config, self._checkpoint)
+                self.committed = LiveConfig(self._config, schedule, self.committed.revision)
             live = self.committed
             amended = partial(with_batch, batch_size=event.batch_size, accumulate=event.accumulate)
             self._config, self.wanted = amended(self._config), amended(self.wanted)
             live.first_config, live.config = self._config, amended(live.config)
+
+
+def _without_steps(by_key: Settings) -> dict[str, Any]:
+    return {key: value for key, value in by_key.items() if key != STEPS}

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 
 from elastic_train import runtime
@@ -28,6 +28,8 @@ from elastic_train.orchestrator.standbys import StandbyGate
 from elastic_train.orchestrator.stragglers import Stragglers
 from elastic_train.replica.checkpoint.storage import StepFolder
 from elastic_train.storage.line_file import Lines
+
+_POLL_S = 0.02
 
 
 @dataclass(kw_only=True)
@@ -88,6 +90,16 @@ class RunContext:
             self.skipped_records.add(record)
             text = f"{record} is skipped from now on: a replica died twice while reading it ({failure.error})"
             self.log.emit("note", text=text)
+
+    def forget_records(self) -> None:
+        """Skip and suspect no data record for the failures so far. Another stage gives their names to other data."""
+        self.skipped_records.clear()
+        self.failures[:] = [replace(failure, record="") for failure in self.failures]
+
+    async def wait_until_dead(self, incarnations: Mapping[int, int]) -> None:
+        """Wait until the registry is told of the end of these incarnations, by slot, or the run drains."""
+        while not self.draining and not all(self.registry_client.membership.is_dead(*each) for each in incarnations.items()):
+            await asyncio.sleep(_POLL_S)
 
     @property
     def reached_step(self) -> int:

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from elastic_train.config import RunConfig, digest
 from elastic_train.config.derived import global_step_tokens
+from elastic_train.config.torchtitan_schema import OPEN_LENGTH
 from elastic_train.config.script import reads_own_dataset
 from elastic_train.data.run_data import RunData
 from elastic_train.events import Record
@@ -51,7 +52,7 @@ async def log_start(run: RunContext, name: str) -> None:
         "run_started",
         replicas=config.orchestrator.replicas,
         procs_per_replica=config.orchestrator.procs_per_replica,
-        steps=config.training.steps,
+        steps=_known_end(run),
         # A script tells its batch later.
         tokens=None if config.job.script else start.tokens,
         tokens_before=start.tokens_before,
@@ -74,6 +75,26 @@ async def log_start(run: RunContext, name: str) -> None:
             **start.earlier.as_fields(),
             troubled_hosts=start.troubled_hosts or None,
         )
+    if run.run_attempt.stage.finished:
+        log_stage(run, run.changes.start.replicas)
+
+
+def log_stage(run: RunContext, slots: Sequence[int]) -> None:
+    """Write stage_began for the stage of the present run attempt, which is not a script's first."""
+    stage = run.run_attempt.stage
+    run.log.emit(
+        "stage_began",
+        stage=stage.number,
+        outer_step=run.run_attempt.first_outer_step,
+        inner_step=stage.first_step,
+        steps=_known_end(run),
+        tokens_before=stage.tokens_before,
+        replicas=slots,
+    )
+
+
+def _known_end(run: RunContext) -> int | None:
+    return None if run.changes.planned_end == OPEN_LENGTH else run.changes.planned_end
 
 
 def beginning(

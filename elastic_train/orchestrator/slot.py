@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
@@ -39,7 +39,7 @@ from elastic_train.orchestrator.standbys import StandbyKeeper
 from elastic_train.orchestrator.successor import HostRequest, Successor
 from elastic_train.replica.checkpoint.storage import NotWritten
 from elastic_train.replica.health.failure import ReplicaFailure
-from elastic_train.replica.incarnation import Incarnation, TrainEnd, TrainResult
+from elastic_train.replica.incarnation import Incarnation, ScriptEnd, TrainEnd, TrainResult
 
 logger = logging.getLogger(__name__)
 
@@ -159,6 +159,7 @@ class ReplicaSlot:
         while True:
             if not (self._is_draining() or self._is_removed()):
                 await self._get_hosts()
+                await self._run.run_attempt.wait_while_halted()
             if self._is_draining():
                 return self._stop_for_drain()
             if self._is_removed():
@@ -173,7 +174,7 @@ class ReplicaSlot:
             self.is_healing = False
             if outcome is None:
                 continue
-            if outcome is TrainResult.FINISHED:
+            if outcome is TrainResult.FINISHED and self._run_attempt is self._run.run_attempt:
                 self.finished = True
                 # Its last events may be lost with its host.
                 self._run_attempt.outer_steps[self.slot] = self._run.changes.committed.schedule.outer_steps
@@ -276,7 +277,7 @@ class ReplicaSlot:
         self._run.log.emit("successor_started", replica=self.slot, incarnation=number, hosts=allocation.host_names)
         hosts.segments.subscribe(self._on_event)
         incarnation = replace(
-            self._describe(number + 1, hosts), added_in=self._run.changes.add(self.slot), is_successor=True
+            hosts.describe(number + 1), added_in=self._run.changes.add(self.slot), is_successor=True
         )
         self.successor = Successor(hosts, incarnation, self._run.run_attempt, self._emit)
 
@@ -389,6 +390,22 @@ class ReplicaSlot:
 
         return asyncio.create_task(restart(failure))
 
+    def restart_finished(self, behind: Mapping[int, int], *, keeps_ranks: bool) -> asyncio.Task[SlotEnd]:
+        """Start ``run`` anew for a finished replica, in the next run attempt, once the incarnations ``behind`` are dead.
+
+        Otherwise those would see this one end, and make the last syncs again.
+        """
+        self.finished = False
+        if keeps_ranks and self._hosts.actor_group is not None:
+            self._hosts.actor_group.keep_ranks()
+        self.apply(Trigger.RESTORE)
+
+        async def restart() -> SlotEnd:
+            await self._run.wait_until_dead(behind)
+            return await self.run()
+
+        return asyncio.create_task(restart())
+
     async def finish_write(self) -> None:
         """After training, wait for a periodic checkpoint under way, unless the storage has a later one."""
         is_wanted = (self.has_left or self.finished) and self.outer_step > self._run_attempt.stored_step
@@ -404,8 +421,8 @@ class ReplicaSlot:
         await self.merge_events()
         return failure
 
-    async def conclude(self) -> ReplicaFailure | None:
-        """Run what a script does after its loop."""
+    async def conclude(self) -> ScriptEnd | ReplicaFailure:
+        """Run what a script does after its loop, up to its end or its next loop."""
         assert self._hosts.actor_group is not None, "the ReplicaActors outlive training"
         try:
             return await self._hosts.actor_group.conclude()
@@ -470,7 +487,7 @@ class ReplicaSlot:
         self.has_left = self.is_healing = False
         run_attempt.outer_steps.pop(self.slot, None)
         run_attempt.leaving.discard(self.slot)
-        incarnation = successor.incarnation if successor else self._describe(self._incarnation_number, self._hosts)
+        incarnation = successor.incarnation if successor else self._hosts.describe(self._incarnation_number)
         self._hosts.segments.incarnation = incarnation
         try:
             training = self._train_to_end(incarnation, run_attempt, successor)
@@ -480,36 +497,6 @@ class ReplicaSlot:
         finally:
             if successor is not None:
                 await successor.abandon()
-
-    def _describe(self, number: int, hosts: SlotHosts) -> Incarnation:
-        run, run_attempt, allocation = self._run, self._run.run_attempt, hosts.allocation
-        assert allocation is not None, "hosts are allocated first"
-        return Incarnation(
-            config=run.config,
-            run_dir=run.folder.path,
-            slot=self.slot,
-            number=number,
-            joining=run_attempt.barrier.is_open,
-            reached_step=run.reached_step if run_attempt.barrier.is_open else 0,
-            lighthouse=run.lighthouse,
-            hosts=tuple(host.address for host in allocation.hosts),
-            host_names=tuple(allocation.host_names),
-            data=None if run.data is None else run.data.without_files(),
-            code=run.code,
-            skipped_records=frozenset(run.skipped_records),
-            suspect_records=frozenset(failure.suspect for failure in run.failures) - {""},
-            skips=run_attempt.skips,
-            fired_faults=frozenset(run.fired_faults),
-            registry=run.registry,
-            token=run.token,
-            resume=run_attempt.checkpoint,
-            earlier_checkpoints=run.earlier_checkpoints,
-            restores=run_attempt.number,
-            quorums_before=run_attempt.quorums_before,
-            revision=run.changes.start,
-            history=run.history,
-            environment=hosts.environment() if allocation.is_here else (),
-        )
 
     def _spare_orphans(self, lost: ReplicaActorLost) -> asyncio.Future[None] | None:
         """Return a task to await before a lost actor's ranks are killed. They may be alive, and write the state."""
@@ -540,8 +527,8 @@ class ReplicaSlot:
             self._hosts.segments.incarnation = incarnation
             run_attempt.barrier.add(self.slot)
             run_attempt.barrier.mark_unblocked(self.slot)
-            if self._run.config.recovery.health_check:
-                # Until its start ends. The check's own timeout may be the longer one.
+            if self._run.config.recovery.health_check or run_attempt.stage.finished:
+                # Until its start ends. The check's own timeout may be the longer one, and earlier stages have none.
                 run_attempt.barrier.mark_blocked(self.slot)
             self._run.standby_gate.on_start_began(self.slot)
             return await actor_group.start(incarnation)
@@ -593,6 +580,7 @@ class ReplicaSlot:
 
     async def _restart_from_checkpoint(self) -> None:
         """Restart this replica in the next run attempt, from a checkpoint."""
+        await self._run_attempt.wait_while_halted()
         await self.merge_events()
         self._standbys.training.clear()
         self._run.log.emit(

@@ -8,6 +8,7 @@ import os
 from collections.abc import Awaitable
 from functools import partial
 
+from elastic_train.config.script import with_steps
 from elastic_train.event_types import SUPERVISOR
 from elastic_train.futures import from_storage
 from elastic_train.lighthouse.members import guest_slot
@@ -94,6 +95,39 @@ class SlotHosts:
         accelerators = visible_devices.find(os.environ)
         environment |= accelerators.share(self.slot, settings.procs_per_replica) | accelerators.allocator(os.environ)
         return tuple(environment.items())
+
+    def describe(self, number: int) -> Incarnation:
+        """Return the slot's incarnation of that number, on these hosts and in the present run attempt."""
+        run, run_attempt, allocation = self._run, self._run.run_attempt, self.allocation
+        assert allocation is not None, "hosts are allocated first"
+        return Incarnation(
+            config=with_steps(run.config, run.changes.planned_end),
+            stage=run_attempt.stage,
+            stage_length=run.config.training.steps if run.config.job.script else None,
+            run_dir=run.folder.path,
+            slot=self.slot,
+            number=number,
+            joining=run_attempt.barrier.is_open,
+            reached_step=run.reached_step if run_attempt.barrier.is_open else 0,
+            lighthouse=run.lighthouse,
+            hosts=tuple(host.address for host in allocation.hosts),
+            host_names=tuple(allocation.host_names),
+            data=None if run.data is None else run.data.without_files(),
+            code=run.code,
+            skipped_records=frozenset(run.skipped_records),
+            suspect_records=frozenset(failure.suspect for failure in run.failures) - {""},
+            skips=run_attempt.skips,
+            fired_faults=frozenset(run.fired_faults),
+            registry=run.registry,
+            token=run.token,
+            resume=run_attempt.checkpoint,
+            earlier_checkpoints=run.earlier_checkpoints,
+            restores=run_attempt.number,
+            quorums_before=run_attempt.quorums_before,
+            revision=run.changes.start,
+            history=run.changes.history,
+            environment=self.environment() if allocation.is_here else (),
+        )
 
     def ensure_actor_group(self, number: int, emit: EmitEvent) -> ReplicaActorGroup:
         """Return the ReplicaActors. If there are none, start them for incarnation ``number``."""

@@ -97,6 +97,17 @@ class SlotSet:
         self._start_coming()
         return number
 
+    def restart_finished(self, *, keeps_ranks: bool) -> None:
+        """Run the slots that have finished again, as another run attempt follows, and those that waited for that."""
+        behind = {slot: number for slot, number in self._run.ready_incarnations.items() if not self.all[slot].finished}
+        for slot in self.all:
+            if slot.finished:
+                self.track(slot.restart_finished(behind, keeps_ranks=keeps_ranks), slot)
+        for slot in self.all:
+            if slot.slot in self._returning and self._returning[slot.slot].done():
+                self._return_later(slot)
+        self._start_coming()
+
     async def close(self) -> None:
         """Start no more slots, and end the tasks of all."""
         self._coming, self.wanted = set(), 0
@@ -128,6 +139,10 @@ class SlotSet:
     def _on_ended(self, slot: ReplicaSlot) -> None:
         self._has_ended_task.set()
         self._start_coming()
+        self._return_later(slot)
+
+    def _return_later(self, slot: ReplicaSlot) -> None:
+        """If a slot was given up for its hosts, begin to look for others."""
         failure = slot.last_failure
         if slot.state is not ReplicaState.FAILED or self._run.scheduler.is_local or not self.wanted:
             return

@@ -3,6 +3,7 @@
 The ReplicaActor, one on each host, supervises the ranks and imports no torch:
 
 - ``incarnation``: the settings and file paths of one start of a replica
+- ``stage``: which of a script's loops the run is in, and the checkpoints of those before
 - ``actor``: the ReplicaActor's endpoints, which the controller calls
 - ``rank_supervisor``: starts, watches and stops the ranks of its host
 - ``startup``: how a rank's process comes to be: standbys, the fork server and its proxies

@@ -31,6 +31,7 @@ from elastic_train.replica.health.process_watch import ProcessId, is_alive, kill
 from elastic_train.replica.incarnation import (
     Incarnation,
     SaveResult,
+    ScriptEnd,
     SegmentOffsets,
     TrainEnd,
     supervisor_log_path,
@@ -132,6 +133,12 @@ class ReplicaActor(Actor):
         """
         await self._cancel_start()
         return await self._run_start_phase(self._supervisor.restart(incarnation, handle))
+
+    @concurrent_endpoint
+    async def take_over(self, incarnation: Incarnation) -> ReplicaFailure | None:
+        """In place of ``prepare``: keep the processes that have finished a stage of their script for the next."""
+        await self._cancel_start()
+        return await self._run_start_phase(self._supervisor.take_over(incarnation))
 
     @concurrent_endpoint
     async def build(self, number: int, port: int) -> float | ReplicaFailure:
@@ -240,10 +247,9 @@ class ReplicaActor(Actor):
         return replies if isinstance(replies, ReplicaFailure) else None
 
     @concurrent_endpoint
-    async def conclude(self) -> ReplicaFailure | None:
-        """Run what a script does after its loop."""
-        replies = await self._supervisor.call_all_ranks(lambda trainer: trainer.conclude.call_one())
-        return replies if isinstance(replies, ReplicaFailure) else None
+    async def conclude(self) -> list[ScriptEnd] | ReplicaFailure:
+        """Run what a script does after its loop, up to its end or its next loop."""
+        return await self._supervisor.call_all_ranks(lambda trainer: trainer.conclude.call_one())
 
     @concurrent_endpoint
     async def make_up_evaluation(self, outer_step: int) -> None:

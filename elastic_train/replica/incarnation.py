@@ -16,6 +16,7 @@ from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.process_setup import rank_log_path
 from elastic_train.replica.checkpoint.storage import GRADIENTS_AS_0_4, ROLES_BY_PLACE, Checkpoint, StepFolder
 from elastic_train.replica.health.failure import ReplicaFailure
+from elastic_train.replica.stage import Stage
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,6 +52,10 @@ class Incarnation:
     """One start of a replica, as the controller describes it to one host. Each restart is a new incarnation."""
 
     config: RunConfig
+    """Its ``training.steps`` is the end of the stage, or ``OPEN_LENGTH`` until the script has named that."""
+    stage: Stage = field(default_factory=Stage)
+    stage_length: int | None = None
+    """Of a script: ``training.steps`` as the user has given it."""
     run_dir: Path
     slot: int
     number: int
@@ -88,7 +93,7 @@ class Incarnation:
     earlier_checkpoints: tuple[StepFolder, ...] = ()
     """Steps and folders of the checkpoint that ``--resume`` found and of those that led to it, newest first."""
     restores: int = 0
-    """How often this run was restored from a checkpoint."""
+    """The number of its run attempt: how often this run was restored from a checkpoint, or has begun a stage."""
     quorums_before: int = 0
     """The highest quorum number logged before the last restore."""
     revision: Revision | None = None
@@ -107,6 +112,16 @@ class Incarnation:
     def make_live_config(self) -> LiveConfig:
         """Return the config and schedule that a rank begins with."""
         return LiveConfig(self.config, schedule_of(self.config, self.resume), self.revision)
+
+    @property
+    def given_steps(self) -> int:
+        """``training.steps`` as the run's config has it."""
+        return self.stage_length or self.config.training.steps
+
+    @property
+    def is_first_start(self) -> bool:
+        """Whether no replica of this run has trained its stage before."""
+        return not self.joining and self.restores == self.stage.first_attempt
 
     @property
     def roles_by_place(self) -> bool:
@@ -195,6 +210,14 @@ class GaveUp:
 
 
 TrainEnd = TrainResult | GaveUp
+
+
+class ScriptEnd(Enum):
+    """How far a script has come after its loop, without a failure."""
+
+    EXITED = "exited"
+    NEXT_STAGE = "next_stage"
+    """It waits at its next loop."""
 
 
 @dataclass(frozen=True, kw_only=True)

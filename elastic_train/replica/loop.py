@@ -26,6 +26,7 @@ from functools import partial
 from typing import Any, Protocol
 
 import torch
+from torch.utils.hooks import RemovableHandle
 
 from elastic_train import runtime
 from elastic_train.config.derived import tokens_of_step
@@ -132,9 +133,9 @@ class TrainingLoop:
             # A heal in the quorum is torchft's, and brings all parameters.
             trainer.load_frozen_weights()
         self._data_events = DataEvents(context, state.dataloader, services.events, counts_data=trainer.counts_data)
-        if not (incarnation.joining or incarnation.restores):
+        if incarnation.is_first_start:
             self._log_plan()
-        elif restored is not None:
+        elif not incarnation.joining:
             self._data_events.log_progress(context.schedule.first)
 
         self._store = open_replica_store(context)
@@ -154,9 +155,10 @@ class TrainingLoop:
         )
         self._group = self._engine_builder.make_group(context)
         self._engine: OuterSync | None = None
+        self._hooks: list[RemovableHandle] = []
         for optimizer in state.optimizers:
-            optimizer.register_step_pre_hook(self._on_optimizer_step)
-            optimizer.register_step_post_hook(lambda *_: self.pace.end_alone())
+            self._hooks.append(optimizer.register_step_pre_hook(self._on_optimizer_step))
+        self.call_after_optimizers(self.pace.end_alone)
         # A joiner has no engine yet, so the anchor is looked up later.
         aborts = (context.replica_group.abort, self._group.abort)
         context.faults.attach(state.model_parts, lambda: self.engine.anchor(), aborts)  # noqa: PLW0108
@@ -263,11 +265,23 @@ class TrainingLoop:
         progress = {"outer_step": self.outer_step, "tokens": self.tokens_trained}
         self._services.metrics.append(origin | progress | record)
 
+    def call_after_optimizers(self, call: Callable[[], None]) -> None:
+        """Have it called after each step of each optimizer, until ``release``."""
+        self._hooks += [optimizer.register_step_post_hook(lambda *_: call()) for optimizer in self.state.optimizers]
+
     def close(self) -> None:
         self._checkpointer.close()
         if self._engine is not None:
             self._engine.close()
         self._group.abort()
+
+    def release(self) -> None:
+        """Close, and leave the model to a script that goes on. That may keep this object, so free what is large."""
+        self.close()
+        for hook in self._hooks:
+            hook.remove()
+        self._engine = None
+        self.context.live.listeners.clear()
 
     def _follow_first_revision(self) -> None:
         live, dataloader = self.context.live, self.state.dataloader
@@ -279,14 +293,13 @@ class TrainingLoop:
 
     def _load_first_state(self) -> OuterContent | None:
         """Load the checkpoint or the initial weights that the run starts from. Return a checkpoint's outer state."""
-        context = self.context
-        if context.incarnation.resume is None:
+        context, resume = self.context, self.context.incarnation.resume
+        if resume is None or not context.incarnation.stage.has_written(resume):
+            self.state.counters.step = context.schedule.first_step
             self._trainer.load_initial_weights()
             return None
         averages_gradients = context.schedule.diloco_from > context.schedule.first
-        return load_checkpoint(
-            context.incarnation.resume, self.state, context.config.diloco, averages_gradients=averages_gradients
-        )
+        return load_checkpoint(resume, self.state, context.config.diloco, averages_gradients=averages_gradients)
 
     def _log_plan(self) -> None:
         context, schedule = self.context, self.context.schedule

@@ -52,24 +52,28 @@ class OrphanGuard:
     """Waits in a thread until this rank is an orphan. Then it ends the process, after the write."""
 
     def __init__(self, loop: TrainingLoop) -> None:
-        self._loop = loop
-        self._context = loop.context
+        self.loop: TrainingLoop | None = loop
+        """None between a script's loops and after them, when the storage has the last commit."""
+        self._heartbeat, self._timeouts = loop.context.heartbeat, PhaseTimeouts.of(loop.context.config)
         self.loop_in_use = runtime.Lock()
         """Keeps the guard from the loop while it is held."""
         rank_parent.show_progress()
         runtime.Thread(target=self._guard, name="orphan guard", daemon=True).start()
 
     def _guard(self) -> NoReturn:
-        loop = self._loop
-        while not (rank_parent.is_orphan(POLL_S) or loop.is_orphan):
+        while not (rank_parent.is_orphan(POLL_S) or ((loop := self.loop) is not None and loop.is_orphan)):
             continue
         logger.warning("the controller or the ReplicaActor is gone: this rank stops training")
         runtime.Thread(target=self._end_if_hung, name="orphan watchdog", daemon=True).start()
         try:
-            loop.isolate()
-            # Of an engine that cannot resume, only the final parameters are worth writing.
-            if loop.has_state and (loop.has_stopped or self._context.config.diloco.traits.is_resumable):
-                self._keep_last_commit()
+            if (loop := self.loop) is None:
+                # The script may be saving its model.
+                self.loop_in_use.acquire()
+            else:
+                loop.isolate()
+                # Of an engine that cannot resume, only the final parameters are worth writing.
+                if loop.has_state and (loop.has_stopped or loop.context.config.diloco.traits.is_resumable):
+                    self._keep_last_commit(loop.context)
         except Exception:
             logger.exception("the last commit could not be written")
         # Monarch's shutdown would wait for the controller.
@@ -77,16 +81,15 @@ class OrphanGuard:
 
     def _end_if_hung(self) -> NoReturn:
         """Take the place of the ReplicaActor's watchdog."""
-        timeouts = PhaseTimeouts.of(self._context.config)
-        while (reason := standstill_reason(self._context.heartbeat.sample(), runtime.monotonic(), timeouts)) is None:
+        while (reason := standstill_reason(self._heartbeat.sample(), runtime.monotonic(), self._timeouts)) is None:
             rank_parent.show_progress()
             runtime.sleep(POLL_S)
         logger.error("this rank %s, and ends", reason)
         os._exit(1)
 
-    def _keep_last_commit(self) -> None:
-        mark = orphan_mark(self._context.checkpoint_folder, self._context.incarnation.slot)
-        if self._context.rank != 0:
+    def _keep_last_commit(self, context: RankContext) -> None:
+        mark = orphan_mark(context.checkpoint_folder, context.incarnation.slot)
+        if context.rank != 0:
             self._write_when_stopped()
             return
         try:
@@ -98,9 +101,9 @@ class OrphanGuard:
     def _write_when_stopped(self) -> None:
         # It is never released: the process ends.
         self.loop_in_use.acquire()
-        loop = self._loop
-        if loop.has_stopped and loop.has_state and loop.outer_step != self._context.schedule.first:
-            LastCommitWriter(self._context, loop.outer_step, loop.step, loop.save).write_in_turn()
+        loop = self.loop
+        if loop is not None and loop.has_stopped and loop.has_state and loop.outer_step != loop.context.schedule.first:
+            LastCommitWriter(loop.context, loop.outer_step, loop.step, loop.save).write_in_turn()
 
 
 class LastCommitWriter:

@@ -57,6 +57,12 @@ class RankServices(NamedTuple):
         set_environment(incarnation)
         return cls(incarnation, rank, events, metrics, heartbeat, faults, drain_request, engine_builder)
 
+    def for_next_stage(self, incarnation: Incarnation, events: EventWriter, faults: FaultPlan) -> Self:
+        """Return those of an incarnation that keeps this process, which needs no second setup."""
+        engine_builder = make_engine_builder(incarnation.config.diloco)
+        engine_builder.prepare(incarnation, events)
+        return self._replace(incarnation=incarnation, events=events, faults=faults, engine_builder=engine_builder)
+
     @property
     def is_first(self) -> bool:
         """Whether this is rank 0 of the first replica, at a start of the whole run."""

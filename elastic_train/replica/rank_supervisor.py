@@ -15,6 +15,7 @@ from typing import Any
 
 from elastic_train import runtime
 from elastic_train.clock import SystemClock
+from elastic_train.config.script import reads_own_dataset
 from elastic_train.data.host_cache.preparation_process import DataNotReady, prepare_in_subprocess
 from elastic_train.data.run_data import RunData
 from elastic_train.event_types import IMPORT_WAIT, PREEMPTED
@@ -147,6 +148,25 @@ class RankSupervisor:
         self.archive_names = [reply.archive for reply in replies if reply.archive]
         return replies[0].port
 
+    async def take_over(self, incarnation: Incarnation) -> ReplicaFailure | None:
+        """Make the ranks that have finished a stage of their script those of an incarnation of the next stage."""
+        if (earlier := self.incarnation) is None or (procs := self.procs) is None:
+            return _ENDED
+        # The ranks keep these files open.
+        resources = replace(
+            self._open_resources(incarnation),
+            heartbeat_files=tuple(str(earlier.heartbeat_file(rank)) for rank in earlier.ranks),
+            stack_answer_files=tuple(str(earlier.stack_answer_file(rank)) for rank in earlier.ranks),
+        )
+        incarnation = replace(incarnation, resources=resources)
+        replies = await self.call_all_ranks(lambda trainer: trainer.take_over.call_one(incarnation))
+        if isinstance(replies, ReplicaFailure):
+            return replies
+        self._state_files.forget()
+        self.incarnation, self._warnings = incarnation, asyncio.Queue()
+        self._log_procs(incarnation, procs, is_standby=False)
+        return None
+
     def _open_resources(self, incarnation: Incarnation) -> HostResources:
         """Return this host's files and services. The first call creates them, and later incarnations reuse them."""
         config, ranks = incarnation.config, len(incarnation.ranks)
@@ -218,9 +238,12 @@ class RankSupervisor:
             await procs.wait_until_started()
         if self.detector is not None:
             self.detector.watch(procs.watches)
-        first_rank = None if incarnation.is_single_host else incarnation.ranks.start
-        self.events(incarnation).emit("procs_started", **_pid_fields(procs), standby=warm, first_rank=first_rank)
+        self._log_procs(incarnation, procs, is_standby=warm)
         self._trainers = procs.mesh.spawn("trainer", TrainerActor, incarnation, handle)
+
+    def _log_procs(self, incarnation: Incarnation, procs: Procs, *, is_standby: bool) -> None:
+        first_rank = None if incarnation.is_single_host else incarnation.ranks.start
+        self.events(incarnation).emit("procs_started", **_pid_fields(procs), standby=is_standby, first_rank=first_rank)
 
     async def _wait_for_imports(self, incarnation: Incarnation) -> None:
         """Wait for the fork server. Monarch gives a process 30 s to come up, and a cold file system takes minutes."""
@@ -364,6 +387,9 @@ class RankSupervisor:
             failure = replace(failure, cause="preempted", error=f"{PREEMPTED}; {failure.error}", doubt=0)
         if self.detector is not None:
             silence_s, record = self.detector.silence_s(failure.rank), self.detector.data_record(failure.rank)
+            # A script's record is its whole batch, for most of each step. So it would get the blame for any `kill -9`.
+            if reads_own_dataset(incarnation.config) and failure.signal == "SIGKILL" and not failure.out_of_memory:
+                record = ""
             failure = replace(failure, detect_s=round(silence_s, 3), record=record)
         processes = self.procs.process_ids if self.procs is not None else []
         if not needs_stack_dump(failure, incarnation.config.orchestrator.procs_per_replica):

@@ -26,6 +26,7 @@ from elastic_train.config.fault_spec import FaultSpec
 from elastic_train.config.keys import keys
 from elastic_train.config.load import VARIABLES
 from elastic_train.data import read_monitor
+from elastic_train.events import EventWriter
 from elastic_train.futures import Endpoint, P, T
 from elastic_train.process_setup import rank_log_path, redirect_output
 from elastic_train.replica import drain_request, fault_injection
@@ -38,6 +39,7 @@ from elastic_train.replica.health.stacks import register_stack_dump
 from elastic_train.replica.health.wait_log import RankMonitor
 from elastic_train.replica.incarnation import (
     Incarnation,
+    ScriptEnd,
     TrainEnd,
 )
 from elastic_train.replica.log_segments import SegmentEvents
@@ -48,6 +50,7 @@ from elastic_train.storage.line_file import LineFile
 if TYPE_CHECKING:
     from torch.distributed import TCPStore
 
+    from elastic_train.replica.compilation.cache import CompileCache
     from elastic_train.replica.loop import TrainingLoop
     from elastic_train.replica.orphan import OrphanGuard
     from elastic_train.replica.script.thread import ScriptThread
@@ -93,6 +96,10 @@ class TrainerActor(Actor):
         self._script: ScriptThread | None = None
         """The trainer, if that is a user's script."""
         self._guard: OrphanGuard | None = None
+        self._cache: CompileCache | None = None
+        """None: it compiles nothing."""
+        self._has_left_loop = False
+        """Whether its script has closed a loop, and has not built the next."""
 
     @endpoint
     def prepare(self) -> PreparedRank:
@@ -101,10 +108,20 @@ class TrainerActor(Actor):
             return self._prepare()
 
     @endpoint
+    def take_over(self, incarnation: Incarnation) -> None:
+        """In place of ``prepare``, after a stage: close its loop, and become an incarnation of the next stage."""
+        with self._report_errors():
+            self._leave_loop()
+        self._incarnation, MAKE_UP.outer_step = incarnation, 0
+
+    @endpoint
     def build(self, port: int) -> None:
         """Build model, data and the replica's process groups. ``port`` is that of the store on rank 0's host."""
         with self._report_errors():
-            self._build(port)
+            self._build_next_stage() if self._has_left_loop else self._build(port)
+            self._has_left_loop = False
+            if (cache := self._cache) is not None:
+                self._loop().call_after_optimizers(cache.pack_if_compiled)
             if self._incarnation.is_successor:
                 self._call(self._loop().prepare_to_join)
 
@@ -121,7 +138,8 @@ class TrainerActor(Actor):
         from elastic_train.replica.steps import Steps
 
         assert self._trainer is not None, "build comes first"
-        self._guard = OrphanGuard(self._loop())
+        self._guard = self._guard or OrphanGuard(self._loop())
+        self._guard.loop = self._loop()
         with self._report_errors():
             drain_request.current_request().accepts_sigterm = True
             return self._trainer.train_all(Steps(self._loop().run(late)))
@@ -140,20 +158,23 @@ class TrainerActor(Actor):
     def finish_write(self) -> None:
         """Wait for a checkpoint that is being written in the background."""
         with self._report_errors():
-            self._call(self._loop().finish_write)
+            if not self._has_left_loop:
+                self._call(self._loop().finish_write)
 
     @endpoint
     def evaluate(self) -> None:
         """Evaluate the shared model, before or after training."""
         with self._report_errors():
-            self._call(self._loop().evaluate)
+            if not self._has_left_loop:
+                self._call(self._loop().evaluate)
 
     @endpoint
-    def conclude(self) -> None:
-        """Run what a script does after its loop."""
+    def conclude(self) -> ScriptEnd:
+        """Run what a script does after its loop, up to its end or its next loop."""
         assert self._script is not None, "only a run with a script asks for this"
         with self._report_errors():
-            self._script.conclude()
+            self._leave_loop()
+            return self._script.conclude()
 
     @endpoint
     def close(self) -> None:
@@ -164,6 +185,14 @@ class TrainerActor(Actor):
     def _loop(self) -> TrainingLoop:
         assert self._trainer is not None, "build comes first"
         return self._trainer.loop
+
+    def _leave_loop(self) -> None:
+        assert self._script is not None, "only a script goes on after its loop"
+        if self._guard is not None:
+            self._guard.loop = None
+        if not self._has_left_loop:
+            self._has_left_loop = True
+            self._script.leave_loop()
 
     def _call(self, work: Callable[[], None]) -> None:
         """Do work in the thread that trains."""
@@ -186,7 +215,7 @@ class TrainerActor(Actor):
         close_own_cache()
         use_agent_store()
         if incarnation.resources.compile_folder is not None and compiles(incarnation.config) and not has_own_cache():
-            self._archive = incarnation.resources.compile_folder / archive_name(rank, rank - incarnation.ranks.start)
+            self._archive = incarnation.resources.compile_folder / archive_name(rank, rank - incarnation.ranks.start, for_script=bool(incarnation.config.job.script))
         if rank == 0:
             self._store = open_store(incarnation.host)
         return PreparedRank(
@@ -209,27 +238,7 @@ class TrainerActor(Actor):
         from elastic_train.device import detect
 
         heartbeat = Heartbeat(incarnation.heartbeat_file(rank), has_accelerator=detect().kind != "cpu")
-        monitor = RankMonitor(
-            heartbeat, events, SystemClock(), incarnation.skipped_records, incarnation.suspect_records
-        )
-        read_monitor.install(monitor)
-
-        def announce(spec: FaultSpec) -> None:
-            monitor.acquit_records()
-            events.emit("fault_injected", kind=spec.kind, point=spec.point, spec=str(spec))
-
-        plan = fault_injection.FaultPlan(
-            (
-                spec
-                for spec in map(FaultSpec.parse, incarnation.config.faults.at)
-                if str(spec) not in incarnation.all_fired_faults
-            ),
-            replica=incarnation.slot,
-            rank=rank,
-            announce=announce,
-            supervisor_pid=incarnation.resources.supervisor_pid,
-        )
-        fault_injection.install(plan)
+        plan = self._install_monitors(heartbeat, events)
 
         from elastic_train.replica.compilation.cache import CompileCache, compiles
 
@@ -256,9 +265,40 @@ class TrainerActor(Actor):
 
             self._trainer = ElasticTrainer(incarnation, **services)
             adapt_compiler(self._trainer.model_parts, incarnation.config)
-        if compiles(incarnation.config):
-            for optimizer in self._loop().state.optimizers:
-                optimizer.register_step_post_hook(lambda *_: cache.pack_if_compiled())
+        self._cache = cache if compiles(incarnation.config) else None
+
+    def _build_next_stage(self) -> None:
+        assert self._script is not None, "only a script has stages"
+        services = self._script.services
+        events = services.events.bind(incarnation=self._incarnation.number)
+        faults = self._install_monitors(services.heartbeat, events)
+        self._script.build_next_stage(services.for_next_stage(self._incarnation, events, faults))
+
+    def _install_monitors(self, heartbeat: Heartbeat, events: EventWriter) -> fault_injection.FaultPlan:
+        """Watch this incarnation's reads, and arm its faults."""
+        incarnation, rank = self._incarnation, self._rank
+        monitor = RankMonitor(
+            heartbeat, events, SystemClock(), incarnation.skipped_records, incarnation.suspect_records
+        )
+        read_monitor.install(monitor)
+
+        def announce(spec: FaultSpec) -> None:
+            monitor.acquit_records()
+            events.emit("fault_injected", kind=spec.kind, point=spec.point, spec=str(spec))
+
+        plan = fault_injection.FaultPlan(
+            (
+                spec
+                for spec in map(FaultSpec.parse, incarnation.config.faults.at)
+                if str(spec) not in incarnation.all_fired_faults
+            ),
+            replica=incarnation.slot,
+            rank=rank,
+            announce=announce,
+            supervisor_pid=incarnation.resources.supervisor_pid,
+        )
+        fault_injection.install(plan)
+        return plan
 
     @contextmanager
     def _report_errors(self) -> Iterator[None]:
@@ -272,8 +312,7 @@ class TrainerActor(Actor):
                 read_monitor.current().report_reading("")
             text = traceback.format_exc() if self._script is None else self._script.traceback_of(error)
             # A config that has already trained cannot be the cause.
-            proven = self._incarnation.joining or self._incarnation.restores > 0
-            cause = of_exception(error, proven=proven)
+            cause = of_exception(error, proven=not self._incarnation.is_first_start)
             logger.error("this rank failed:\n%s", text)
             try:
                 self._replica_actor.report_training_error.call_one(

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from elastic_train.config import ConfigError, RunConfig
 from elastic_train.config.keys import keys
+from elastic_train.config.length import STEPS
 from elastic_train.config.live import REPLICAS, with_settings
 from elastic_train.events import Record
 
@@ -66,6 +67,11 @@ class ChangeTracker:
     def plan(self, steps: int, tokens: int, step_tokens: int) -> None:
         """Begin with the plan of run_started. A resumed run's holds only from its checkpoint on."""
         self._slopes = [_Slope(0, tokens - steps * step_tokens, step_tokens)]
+
+    def begin_stage(self) -> None:
+        """Forget the plan, and where a change has put its end."""
+        self._slopes = []
+        self.settings = {key: value for key, value in self.settings.items() if key != STEPS}
 
     def tokens_until(self, step: int) -> int | None:
         """Return the tokens that are planned up to a step; None if the log has no plan."""

@@ -94,8 +94,9 @@ class RunState:
         self.has_script = False
         self.script: dict[str, int | None] = {}
         """What the first script_joined has said of model, data and batch."""
-        self.first_to_join: int | None = None
-        """The replica that has said it."""
+        self.stage = 1
+        """Which of the script's loops that is of."""
+        self._tokens_before_stage = 0
         self.tokens_planned: int | None = None
         """Tokens of all replicas from step 0 to the last if none fails; None if unknown."""
         self.started_t: float | None = None
@@ -342,12 +343,23 @@ class RunState:
             self._ensure_slot(replica)
 
     def _on_script_joined(self, t: float, event: Record) -> None:
-        if self.script:
+        is_of_stage = event.get("stage", 1) == self.stage
+        if self.script or not is_of_stage:
+            self.is_echo = not is_of_stage or script_facts(event) == self.script
             return
-        self.script, self.first_to_join = script_facts(event), event["replica"]
+        self.script, self.steps, unit = script_facts(event), event.get("steps", self.steps), event.get("unit")
+        if self.unit != "tokens":
+            is_mixed = self._tokens_before_stage and self.unit != (unit or "samples")
+            self.unit = "samples and batches" if is_mixed and not self.resumed_from else unit or "samples"
         self.learning.subject = replace(self.learning.subject, parameters=event.get("parameters"))
-        self.tokens_planned = event["tokens"]
-        self.changes.plan(self.steps or 0, event["tokens"], event["step_tokens"])
+        self.tokens_planned = self._tokens_before_stage + event["tokens"]
+        self.changes.plan(self.steps or 0, self.tokens_planned, event["step_tokens"])
+
+    def _on_stage_began(self, t: float, event: Record) -> None:
+        self.stage, self.steps, self._tokens_before_stage = event["stage"], event.get("steps"), event["tokens_before"]
+        self.script, self.tokens_planned = {}, None
+        self.changes.begin_stage()
+        self._forget_pace()
 
     def _on_run_resumed(self, t: float, event: Record) -> None:
         self.learning.resume_from(LearningHistory.of(event))

@@ -257,6 +257,8 @@ class GradientEngine(OuterSync):
 
     def close(self) -> None:
         self._connections.close()
+        self._donor.close()
+        self._runner.mean.close()
 
     @property
     def _slot(self) -> int:

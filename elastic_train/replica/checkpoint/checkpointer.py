@@ -13,6 +13,7 @@ import torch
 from elastic_train import runtime
 from elastic_train.config import CheckpointConfig
 from elastic_train.config.live import SYNC_EVERY
+from elastic_train.config.script import with_steps
 from elastic_train.data.run_data import DATA_FILE
 from elastic_train.data.skips import SKIPS
 from elastic_train.diloco.engine import OuterSync, Sync
@@ -139,7 +140,9 @@ class Checkpointer:
         self._writer.close()
 
     def _gather_info(self, engine: OuterSync, full: bool, is_interim: bool) -> CheckpointInfo:
-        context, step = self._context, self._state.counters.step
+        context, step, stage = self._context, self._state.counters.step, self._context.incarnation.stage
+        # A resume compares the history with its config, which has the length of a stage and not its end.
+        as_given = with_steps(context.live.first_config, context.incarnation.given_steps)
         return CheckpointInfo(
             step=step,
             outer_step=engine.outer_step,
@@ -154,10 +157,11 @@ class Checkpointer:
                 **({SKIPS: context.incarnation.skips} if context.incarnation.skips else {}),
             },
             # The data positions travel with the state, through every failure and resume.
-            tokens=int(self._state.dataloader.committed.samples) * context.config.training.seq_len,
+            tokens=stage.tokens_before + int(self._state.dataloader.committed.samples) * context.config.training.seq_len,
             losses=tuple(engine.recent_losses()),
             restores=context.incarnation.restores,
-            history=context.incarnation.history.after(context.live.first_config, context.live.revision.settings),
+            history=context.incarnation.history.after(as_given, context.live.revision.settings),
+            stage_ends=stage.ends,
         )
 
     def _copy_state(self, engine: OuterSync, full: bool, copies: HostCopies) -> dict[str, Any] | None:

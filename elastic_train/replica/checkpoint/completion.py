@@ -72,7 +72,7 @@ def finish(
     on_progress()
     remove_abandoned(target, info)
     if keep is not None:
-        prune(target.parent, earlier, keep)
+        prune(target.parent, earlier, keep, [end.step for end in info.stage_ends])
     return Checkpoint(path=target, info=info)
 
 

@@ -39,6 +39,7 @@ from elastic_train.diloco.common.recent_syncs import RecentSyncs
 from elastic_train.diloco.engine import OuterSync
 from elastic_train.diloco.model_tensors import (
     CARRIED,
+    OtherState,
     canonical_fqn,
     frozen_parameters,
     persistent_buffers,
@@ -231,7 +232,7 @@ def load_checkpoint(
         for name in momentum.keys() - with_momentum:
             local(momentum[name]).zero_()
         if state.other is not None:
-            entries[OTHER_STATE] = _allocate_for_script(checkpoint.path, state, state.other.tensors())
+            entries[OTHER_STATE] = _allocate_for_script(checkpoint.path, state.optimizers, state.other.tensors())
         # The live tensors: reading fills them.
         entries[OPTIMIZER] = {k: v for k, v in state.optimizers.state_dict().items() if k.startswith(_MOMENTS)}
         from_groups = {} if state.other else _fit_moments(checkpoint.path, entries[OPTIMIZER], state)
@@ -259,6 +260,27 @@ def load_checkpoint(
 
 
 @torch.no_grad()
+def load_script(path: Location, model: nn.Module, optimizers: Any, other: OtherState) -> None:
+    """Load what a checkpoint has of a script's own objects, and nothing of the run. Each rank reads independently.
+
+    Raises:
+        ConfigError: the checkpoint is for another model or optimizer.
+    """
+    try:
+        entries = {**model_entries([model]), OTHER_STATE: _allocate_for_script(path, optimizers, other.tensors())}
+        entries[OPTIMIZER] = optimizers.state_dict()
+        fill(entries, tensor_reader(path))
+        load_model_entries([model], entries)
+        load_anchor(path, [model])
+    except (CheckpointException, OSError) as error:
+        raise ConfigError(
+            f"the checkpoint {path} of a finished stage cannot be loaded ({error_summary(error)}): let the script "
+            "build the model and the optimizer that it had in that stage, on hosts that all see the checkpoint"
+        ) from error
+    other.load(entries[OTHER_STATE])
+
+
+@torch.no_grad()
 def load_anchor(path: Location, model_parts: Sequence[nn.Module]) -> dict[str, torch.Tensor]:
     """Set each parameter that has a stored anchor to that, and return these anchors in float32.
 
@@ -273,9 +295,7 @@ def load_anchor(path: Location, model_parts: Sequence[nn.Module]) -> dict[str, t
     return anchor
 
 
-def _allocate_for_script(
-    path: Location, state: TrainingState, present: Mapping[str, torch.Tensor]
-) -> dict[str, torch.Tensor]:
+def _allocate_for_script(path: Location, optimizers: Any, present: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
     """Give a script's optimizers the moments that the checkpoint has, and return room for its other state.
 
     Neither need exist before the first step, so only the checkpoint tells their shapes.
@@ -289,7 +309,7 @@ def _allocate_for_script(
             if key.startswith(f"{section}.")
         }
 
-    state.optimizers.allocate(stored(OPTIMIZER))
+    optimizers.allocate(stored(OPTIMIZER))
     sharded = {name: tensor for name, tensor in present.items() if isinstance(tensor, DTensor)}
     return {
         name: torch.empty_like(sharded[name]) if name in sharded else torch.empty_like(like, device="cpu")

@@ -40,6 +40,13 @@ class CorruptCheckpoint(ValueError):
     """A checkpoint has a missing or changed file, which the message names."""
 
 
+class StageEnd(NamedTuple):
+    """Names the last checkpoint of a script's stage, in whatever folder that is."""
+
+    step: int
+    state_hash: str
+
+
 @dataclass(frozen=True, kw_only=True)
 class CheckpointInfo:
     """The metadata of a checkpoint, available without reading its tensors."""
@@ -63,6 +70,13 @@ class CheckpointInfo:
     """How often the run had gone back to a checkpoint. Each time begins another history."""
     history: ConfigHistory = dataclasses.field(default_factory=ConfigHistory)
     """The changes that the run had taken while it trained."""
+    stage_ends: tuple[StageEnd, ...] = ()
+    """Of the stages before the one that has written it. A resume needs those checkpoints too."""
+
+    @property
+    def stage_first_step(self) -> int:
+        """The step after which its stage began."""
+        return self.stage_ends[-1].step if self.stage_ends else 0
 
 
 class CheckpointManifest(NamedTuple):
@@ -120,6 +134,7 @@ def read_manifest(path: Location) -> CheckpointManifest:
             if type(losses) is not list or not all(type(loss) is float and math.isfinite(loss) for loss in losses):
                 raise ValueError('"losses" is not a list of losses')
             history = ConfigHistory.from_json(content["facts"].get("history", dataclasses.asdict(ConfigHistory())))
+            stage_ends = _stage_ends(content["facts"].get("stage_ends", []))
             for name, entry in content["files"].items():
                 if not _FILE_NAME.fullmatch(name):
                     raise ValueError(f"{name[:80]!r} is not the name of a file in this folder")
@@ -132,7 +147,8 @@ def read_manifest(path: Location) -> CheckpointManifest:
         raise CorruptCheckpoint(f"{manifest} has a wrong checksum")
     facts = {name: content["facts"].get(name) for name in (*_REQUIRED_FACTS, "tokens", "restores")}
     facts["full"], facts["is_interim"] = facts.pop(_FULL_KEY), content["facts"].get("is_interim") is True
-    return CheckpointManifest(CheckpointInfo(**facts, losses=tuple(losses), history=history), content["files"])
+    info = CheckpointInfo(**facts, losses=tuple(losses), history=history, stage_ends=stage_ends)
+    return CheckpointManifest(info, content["files"])
 
 
 def index_name(files: Files) -> str:
@@ -192,6 +208,13 @@ def _require_fields(subject: str, content: object, fields: Mapping[str, type]) -
         value = content.get(name)
         if type(value) is not kind or (isinstance(value, int) and not 0 <= value < 2**63):
             raise ValueError(f'{subject} has no valid "{name}"')
+
+
+def _stage_ends(ends: object) -> tuple[StageEnd, ...]:
+    """Raise ValueError unless they have the form that ``manifest_bytes`` gives them."""
+    if type(ends) is not list or not all(type(end) is list and list(map(type, end)) == [int, str] for end in ends):
+        raise ValueError('"stage_ends" is not a list of steps with their hashes')
+    return tuple(StageEnd(*end) for end in ends)
 
 
 def _checksum_of(content: Any) -> str:

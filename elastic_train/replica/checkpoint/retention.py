@@ -1,11 +1,11 @@
-"""Deletes old checkpoints and those of an abandoned history, and spares the last one before a spike of the loss."""
+"""Deletes old checkpoints and those of an abandoned history, and spares those before a spike or after a stage."""
 
 from __future__ import annotations
 
 import contextlib
 import json
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from itertools import islice
 
 from elastic_train.replica.checkpoint.manifest_file import (
@@ -28,8 +28,12 @@ _SPARED = "before_spike.json"
 _NEWEST = 3
 
 
-def prune(folder: Location, earlier: Sequence[Location], keep: int) -> None:
-    """Remove the checkpoints beyond ``keep`` (0: all stay), and what earlier runs left half written."""
+def prune(folder: Location, earlier: Sequence[Location], keep: int, needed_steps: Collection[int] = ()) -> None:
+    """Remove the checkpoints beyond ``keep`` (0: all stay), and what earlier runs left half written.
+
+    Args:
+        needed_steps: of those that stay in any case, and do not count.
+    """
     paths, listed = folders_by_step(folder), [folder]
     for other in earlier:
         # An earlier run's folder must not fail the checkpoint that was just written.
@@ -41,7 +45,7 @@ def prune(folder: Location, earlier: Sequence[Location], keep: int) -> None:
     try:
         spared = _read_spared(listed)
         # Two earlier runs may share a folder.
-        for path in _superfluous([path for _, path in dict.fromkeys(paths)], keep):
+        for path in _superfluous([path for step, path in dict.fromkeys(paths) if step not in needed_steps], keep):
             if path.name not in spared:
                 remove_folder(path)
     except (OSError, StoreRefused) as error:

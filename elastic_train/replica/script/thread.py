@@ -3,21 +3,30 @@
 The controller asks a rank to build, to train, to save and so on, one request after the other. A script runs from top to
 bottom. So it *pauses* inside ``run.batches``: once it is ready, and again after the last step. While it pauses, its
 thread serves the requests. All work on the model thus happens in the thread that has chosen the device.
+
+A script may have several loops, its *stages*. The process that goes on first after one pauses at the next, until the
+run has begun that stage. Each stage has another incarnation in the same process.
 """
 
 from __future__ import annotations
 
+import gc
 import sys
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, ClassVar, NamedTuple, TextIO
 
 from elastic_train import runtime
 from elastic_train.config import ConfigError
+from elastic_train.config.length import STEPS
+from elastic_train.config.torchtitan_schema import OPEN_LENGTH
+from elastic_train.config.script import with_steps
 from elastic_train.futures import T
-from elastic_train.replica.incarnation import TrainEnd
+from elastic_train.replica.health.heartbeat import Phase
+from elastic_train.replica.incarnation import ScriptEnd, TrainEnd
 from elastic_train.replica.loop import TrainingLoop
 from elastic_train.replica.rank_services import RankServices
 from elastic_train.replica.script.process import start_script
@@ -53,6 +62,11 @@ class ScriptThread:
         self._running: runtime.Future[Any] = runtime.Future()
         """Gets what the script next pauses with."""
         self._trainer: ScriptTrainer | None = None
+        """None outside the script's loops."""
+        self._stages = 0
+        """How many the script has entered."""
+        self._is_first = services.is_first
+        """Outside its loops."""
         self._end = runtime.Event()
         self._errors = _Lines(sys.stderr, self._keep_error)
         self._last_error = ""
@@ -71,11 +85,13 @@ class ScriptThread:
         sys.stdout, sys.stderr = _Lines(sys.stdout, self._pass_on), self._errors
         start_script(self.services, self._on_end)
         self._running.result()
-        if self._has_ended:
-            raise ConfigError(
-                f"{self._name} has ended without training: it must take its batches from `run.batches`, inside "
-                "`with elastic_train.join(model, optimizer) as run`"
-            )
+        self._require_loop()
+
+    def build_next_stage(self, services: RankServices) -> None:
+        """After ``leave_loop``: let the script go on until it asks for the first batch of the next stage."""
+        self.services = services
+        self.call(None)
+        self._require_loop()
 
     def train_all(self, steps: Steps) -> TrainEnd:
         """Let the script train, until the loop ends."""
@@ -86,13 +102,21 @@ class ScriptThread:
             raise ConfigError(f"{self._name} has ended at step {self.loop.step}, in the middle of the run")
         return steps.end
 
-    def conclude(self) -> None:
-        """Run the rest of the script."""
+    def leave_loop(self) -> None:
+        """Give the script its objects back. It still pauses."""
         assert self._trainer is not None, "build comes first"
-        self._trainer.concludes = True
-        # No watchdog limits these lines, so only the script's own timeouts end a collective that hangs.
+        # No watchdog limits the next lines, so only the script's own timeouts end a collective that hangs.
         self.call(self._trainer.put_back_timeouts)
+        self.call(self.loop.release)
+        self._trainer, self._is_first = None, False
+        # The engine's parts refer to each other, and the script may need their memory at once.
+        self.call(gc.collect)
+
+    def conclude(self) -> ScriptEnd:
+        """After ``leave_loop``: let the script go on as the run's first."""
+        self._is_first = self.services.rank == 0
         self.call(None)
+        return ScriptEnd.EXITED if self._has_ended else ScriptEnd.NEXT_STAGE
 
     def call(self, work: Callable[[], T] | None) -> T:
         """Do work in the script's thread, which must pause. Without any, let the script go on until it next does."""
@@ -121,21 +145,48 @@ class ScriptThread:
 
     @property
     def given_steps(self) -> int | None:
-        """The length that the user has given to each stage; None: the script decides."""
-        return self.services.incarnation.config.training.steps
+        """The length that the user has given to the script's next stage; None: the script decides."""
+        incarnation = self.services.incarnation
+        if self._stages + 1 == incarnation.stage.number and STEPS in incarnation.history.changes:
+            # It was changed while the resumed run trained.
+            return incarnation.config.training.steps - incarnation.stage.first_step
+        return None if incarnation.given_steps == OPEN_LENGTH else incarnation.given_steps
 
     @property
     def first_step(self) -> int:
-        """The run's step after which the present stage begins."""
-        return 0
+        """The run's step after which the stage begins that the script has entered last."""
+        return self.services.incarnation.stage.finished[self._stages - 2].info.step if self._stages > 1 else 0
 
     @property
     def is_first(self) -> bool:
         """As ``ScriptRun.is_first``, anywhere in the script."""
-        return self.services.is_first if self._trainer is None else self._trainer.is_first
+        return self._is_first if self._trainer is None else self._trainer.is_first
 
     def enter_stage(self, steps: int) -> FinishedStage | None:
-        """Wait until the run has come to the script's next stage, of so many steps. Return it if it is past that."""
+        """Wait until the run has come to the script's next stage, of so many steps. Return it if it is past that.
+
+        Raises:
+            ConfigError: the last loop has not ended, or the run has trained more steps of this stage.
+        """
+        if self._trainer is not None:
+            raise ConfigError("the script begins a second run.batches before the first has ended: run one at a time")
+        if self._stages == self.services.incarnation.stage.number:
+            self.pause()
+        self._stages += 1
+        incarnation, heartbeat = self.services.incarnation, self.services.heartbeat
+        heartbeat.record_progress(Phase.BUILD)
+        if self._stages < incarnation.stage.number:
+            # Another process has run the lines after that loop as the first.
+            self._is_first, checkpoint = False, incarnation.stage.finished[self._stages - 1]
+            return FinishedStage(checkpoint.info.step - self.first_step, checkpoint.path, heartbeat)
+        if incarnation.config.training.steps == OPEN_LENGTH:
+            incarnation = replace(incarnation, config=with_steps(incarnation.config, self.first_step + steps))
+            self.services = self.services._replace(incarnation=incarnation)
+        if (resume := incarnation.resume) is not None and resume.info.step > incarnation.make_live_config().schedule.steps:
+            raise ConfigError(
+                f"the script's loop has {steps} steps, and {resume.path} is of its step "
+                f"{resume.info.step - self.first_step}: raise join's `steps`, or give --training.steps"
+            )
         return None
 
     def begin(self, trainer: ScriptTrainer) -> Steps:
@@ -157,6 +208,18 @@ class ScriptThread:
                 request.result.set_exception(error)
         self._running = request.result
 
+    def _require_loop(self) -> None:
+        if self._has_ended and self._stages:
+            raise ConfigError(
+                f"{self._name} has ended after its stage {self._stages}, and the run is in stage "
+                f"{self.services.incarnation.stage.number}: every process must come to the same loops"
+            )
+        if self._has_ended:
+            raise ConfigError(
+                f"{self._name} has ended without training: it must take its batches from `run.batches`, inside "
+                "`with elastic_train.join(model, optimizer) as run`"
+            )
+
     @property
     def _name(self) -> str:
         return Path(self._command[0]).name
@@ -170,7 +233,7 @@ class ScriptThread:
             failure = None
             if end.code not in (None, 0):
                 said = self._last_error if isinstance(end.code, int) else str(end.code)
-                kind = ConfigError if self._trainer is None else RuntimeError
+                kind = RuntimeError if self._stages else ConfigError
                 failure = kind(f"{self._name} has exited with an error{said and ': '}{said}")
         self._end.set()
         if not self._running.done():
@@ -182,7 +245,7 @@ class ScriptThread:
     def _pass_on(self, line: str) -> None:
         """Give a line to the run's log, if this rank speaks for the run. Its own log has them all."""
         services, now = self.services, runtime.monotonic()
-        if not (services.is_first if self._trainer is None else self._trainer.speaks):
+        if not (self._is_first if self._trainer is None else self._trainer.speaks):
             return
         self._allowance = min(_LINES_AT_ONCE, self._allowance + (now - self._allowance_at) * _LINES_PER_S)
         self._allowance_at = now

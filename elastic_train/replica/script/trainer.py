@@ -97,8 +97,6 @@ class ScriptTrainer:
         """Spent on batches since the last logged step."""
         self.steps: Steps | None = None
         self.put_back_timeouts = lift_collective_timeouts()
-        self.concludes = False
-        """Whether this replica was chosen to run the script's lines after the loop."""
         self._parts = step_parts
         self.step_parts: StepParts = step_parts
         device = step_parts.model.device
@@ -140,7 +138,7 @@ class ScriptTrainer:
     @property
     def is_first(self) -> bool:
         """As ``ScriptRun.is_first``."""
-        return self.context.rank == 0 and (self.concludes or self.loop.is_first)
+        return self.context.rank == 0 and self.loop.is_first
 
     @property
     def speaks(self) -> bool:
@@ -228,6 +226,8 @@ class ScriptTrainer:
         trained = self.state.dataloader.committed.samples * context.config.training.seq_len
         self._services.events.emit(
             "script_joined",
+            stage=context.incarnation.stage.number,
+            steps=context.schedule.steps,
             parameters=sum(parameter.numel() for parameter in parameters),
             trained_parameters=sum(parameter.numel() for parameter in parameters if parameter.requires_grad),
             samples=parts.data.samples or None,
