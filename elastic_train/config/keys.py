@@ -20,11 +20,10 @@ from annotated_types import Ge, Gt, Le, Lt, MinLen
 from pydantic.fields import FieldInfo
 
 from elastic_train.config.schema import RunConfig
-from elastic_train.config.torchtitan_schema import OPEN_LENGTH
 from elastic_train.config.secret_values import COMMAND_KEYS, masked, without_secret_values
 from elastic_train.config.section import Function, IntervalSteps, JsonObject, WeightSteps
 from elastic_train.config.source_schema import DATASET_FIELDS, SourceConfig
-from elastic_train.config.torchtitan_schema import TrainingConfig
+from elastic_train.config.torchtitan_schema import OPEN_LENGTH, TrainingConfig
 
 MAX_STRING = 65_536
 ENVIRONMENT = "scheduler.environment"

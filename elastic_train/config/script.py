@@ -13,10 +13,10 @@ from typing import Any, NamedTuple
 from elastic_train.config.keys import keys
 from elastic_train.config.layers import Setting
 from elastic_train.config.length import STEPS
-from elastic_train.config.torchtitan_schema import OPEN_LENGTH
 from elastic_train.config.model.schema import SCRIPTED
 from elastic_train.config.schema import RunConfig
 from elastic_train.config.toml_text import NOT_UTF8
+from elastic_train.config.torchtitan_schema import OPEN_LENGTH
 
 SCRIPT = "job.script"
 OWN_DATASET = "the script's dataset"

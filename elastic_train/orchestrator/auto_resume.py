@@ -21,8 +21,8 @@ from elastic_train import runtime
 from elastic_train.clock import SystemClock
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.length import STEPS
-from elastic_train.config.torchtitan_schema import OPEN_LENGTH
 from elastic_train.config.live import ConfigHistory
+from elastic_train.config.torchtitan_schema import OPEN_LENGTH
 from elastic_train.data.run_data import data_of
 from elastic_train.events import EventLog
 from elastic_train.orchestrator.control_socket import has_controller

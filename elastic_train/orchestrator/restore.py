@@ -110,7 +110,10 @@ class Restorer:
                 last_checkpoint, run.changes.committed.config, run.folder.path, self._resumed_checkpoint, earlier
             )
         if checkpoint is not None and checkpoint.info.step < run_attempt.stage.first_step:
-            checkpoint, remarks = None, f"the last checkpoint of stage {run_attempt.stage.number - 1} is lost; {remarks}"
+            checkpoint, remarks = (
+                None,
+                f"the last checkpoint of stage {run_attempt.stage.number - 1} is lost; {remarks}",
+            )
         failure = RunFailure(
             cause=request.cause,
             reason=request.reason,

@@ -17,12 +17,12 @@ from elastic_train.config.derived import global_step_tokens, learning_rate
 from elastic_train.config.engines import recorded_traits, resumable_engines_text
 from elastic_train.config.keys import value_text
 from elastic_train.config.length import STEPS
-from elastic_train.config.torchtitan_schema import OPEN_LENGTH
 from elastic_train.config.live import with_settings
 from elastic_train.config.mixture import training_sources
 from elastic_train.config.model.schema import continuing, model_in
 from elastic_train.config.optimizer_checks import resumed_optimizer
 from elastic_train.config.quantization import converters_of
+from elastic_train.config.torchtitan_schema import OPEN_LENGTH
 from elastic_train.data.run_data import DATA_FILE
 from elastic_train.orchestrator.resume_candidates import (
     checkpoint_folder,

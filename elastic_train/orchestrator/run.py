@@ -346,7 +346,9 @@ async def _run(
         clock=clock,
         scheduler=scheduler,
         run_attempt=RunAttempt(
-            barrier=StartBarrier(history.latest(REPLICAS, config.orchestrator.replicas)), stage=stage, checkpoint=checkpoint
+            barrier=StartBarrier(history.latest(REPLICAS, config.orchestrator.replicas)),
+            stage=stage,
+            checkpoint=checkpoint,
         ),
         on_metrics=[view.on_metrics],
     )

@@ -9,9 +9,9 @@ from typing import Any
 
 from elastic_train.config import RunConfig
 from elastic_train.config.length import STEPS
-from elastic_train.config.torchtitan_schema import OPEN_LENGTH
 from elastic_train.config.live import REPLICAS, ConfigHistory, Settings, with_settings
 from elastic_train.config.script import with_batch, with_steps
+from elastic_train.config.torchtitan_schema import OPEN_LENGTH
 from elastic_train.diloco.revision import LiveConfig, Revision
 from elastic_train.events import EventLog, Record
 from elastic_train.lighthouse.members import RunChange

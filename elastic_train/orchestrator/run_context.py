@@ -98,8 +98,9 @@ class RunContext:
 
     async def wait_until_dead(self, incarnations: Mapping[int, int]) -> None:
         """Wait until the registry is told of the end of these incarnations, by slot, or the run drains."""
-        while not self.draining and not all(self.registry_client.membership.is_dead(*each) for each in incarnations.items()):
-            await asyncio.sleep(_POLL_S)
+        for slot, number in incarnations.items():
+            while not (self.draining or self.registry_client.membership.is_dead(slot, number)):
+                await asyncio.sleep(_POLL_S)
 
     @property
     def reached_step(self) -> int:

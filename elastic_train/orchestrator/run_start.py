@@ -10,8 +10,8 @@ from pathlib import Path
 
 from elastic_train.config import RunConfig, digest
 from elastic_train.config.derived import global_step_tokens
-from elastic_train.config.torchtitan_schema import OPEN_LENGTH
 from elastic_train.config.script import reads_own_dataset
+from elastic_train.config.torchtitan_schema import OPEN_LENGTH
 from elastic_train.data.run_data import RunData
 from elastic_train.events import Record
 from elastic_train.futures import from_storage

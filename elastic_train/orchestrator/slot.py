@@ -276,9 +276,7 @@ class ReplicaSlot:
         number, hosts, self.host_request = self._incarnation_number, self._hosts.for_successor(allocation), None
         self._run.log.emit("successor_started", replica=self.slot, incarnation=number, hosts=allocation.host_names)
         hosts.segments.subscribe(self._on_event)
-        incarnation = replace(
-            hosts.describe(number + 1), added_in=self._run.changes.add(self.slot), is_successor=True
-        )
+        incarnation = replace(hosts.describe(number + 1), added_in=self._run.changes.add(self.slot), is_successor=True)
         self.successor = Successor(hosts, incarnation, self._run.run_attempt, self._emit)
 
     def _is_draining(self) -> bool:
@@ -391,7 +389,7 @@ class ReplicaSlot:
         return asyncio.create_task(restart(failure))
 
     def restart_finished(self, behind: Mapping[int, int], *, keeps_ranks: bool) -> asyncio.Task[SlotEnd]:
-        """Start ``run`` anew for a finished replica, in the next run attempt, once the incarnations ``behind`` are dead.
+        """Start ``run`` anew for a finished replica in the next run attempt, once the incarnations ``behind`` are dead.
 
         Otherwise those would see this one end, and make the last syncs again.
         """

@@ -10,7 +10,7 @@ import torch
 from elastic_train.device import detect
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.events import EventWriter
-from elastic_train.replica.accelerator_checks import FREE_WITHIN_S, MemoryNeed, require_accelerator
+from elastic_train.replica.accelerator_checks import MemoryNeed, require_accelerator
 from elastic_train.replica.drain_request import DrainRequest
 from elastic_train.replica.engines.builder import EngineBuilder
 from elastic_train.replica.engines.factory import make_engine_builder
@@ -18,7 +18,7 @@ from elastic_train.replica.fault_injection import FaultPlan
 from elastic_train.replica.health.heartbeat import Heartbeat
 from elastic_train.replica.incarnation import Incarnation
 from elastic_train.replica.rank_context import RankContext
-from elastic_train.replica.rank_setup import set_environment
+from elastic_train.replica.rank_setup import await_free_memory, set_environment
 from elastic_train.replica.sync_events import SyncEvents
 from elastic_train.storage.line_file import Lines
 
@@ -51,9 +51,7 @@ class RankServices(NamedTuple):
         require_accelerator(incarnation.config, detect(), os.environ)
         engine_builder, rank = make_engine_builder(incarnation.config.diloco), int(os.environ["RANK"])
         engine_builder.prepare(incarnation, events)
-        memory_need = MemoryNeed(incarnation.memory_need_file(rank))
-        if not memory_need.wait(lambda: torch.cuda.mem_get_info(int(os.environ["LOCAL_RANK"]))[0]):
-            events.emit("note", text=f"the accelerator's memory is still in use after {FREE_WITHIN_S:g} s; going on")
+        await_free_memory(incarnation, rank, events)
         set_environment(incarnation)
         return cls(incarnation, rank, events, metrics, heartbeat, faults, drain_request, engine_builder)
 

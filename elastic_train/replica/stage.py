@@ -12,8 +12,8 @@ from dataclasses import dataclass
 
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.length import STEPS
-from elastic_train.config.torchtitan_schema import OPEN_LENGTH
 from elastic_train.config.live import ConfigHistory
+from elastic_train.config.torchtitan_schema import OPEN_LENGTH
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo, CorruptCheckpoint, StageEnd
 from elastic_train.replica.checkpoint.storage import Checkpoint, check, checkpoint_path
 from elastic_train.storage.store_path import Location

@@ -215,7 +215,9 @@ class TrainerActor(Actor):
         close_own_cache()
         use_agent_store()
         if incarnation.resources.compile_folder is not None and compiles(incarnation.config) and not has_own_cache():
-            self._archive = incarnation.resources.compile_folder / archive_name(rank, rank - incarnation.ranks.start, for_script=bool(incarnation.config.job.script))
+            self._archive = incarnation.resources.compile_folder / archive_name(
+                rank, rank - incarnation.ranks.start, for_script=bool(incarnation.config.job.script)
+            )
         if rank == 0:
             self._store = open_store(incarnation.host)
         return PreparedRank(

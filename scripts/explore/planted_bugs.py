@@ -130,7 +130,7 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
         Change("replica.engines.elastic.adapter.ElasticAdapter.load_state", "self._state.other is not None", "False"),
     ),
     "no_script_concludes": (
-        Change("orchestrator.manager.OrchestrationManager._conclude", "not self._run.config.job.script", "True"),
+        Change("orchestrator.manager.OrchestrationManager._end_stage", "not self._run.config.job.script", "True"),
     ),
     # Data positions.
     "overlap_is_thrown_away": (
@@ -222,7 +222,9 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
     "a_joiner_forgets_the_skips": (
         Change("data.loader._without_skipped", "samples=start.samples + skipped", "samples=start.samples"),
     ),
-    "orphans_do_not_write": (Change("replica.orphan.OrphanGuard._guard", "self._keep_last_commit()", "pass"),),
+    "orphans_do_not_write": (
+        Change("replica.orphan.OrphanGuard._guard", "self._keep_last_commit(loop.context)", "pass"),
+    ),
 }
 
 

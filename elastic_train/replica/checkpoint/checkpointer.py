@@ -157,7 +157,8 @@ class Checkpointer:
                 **({SKIPS: context.incarnation.skips} if context.incarnation.skips else {}),
             },
             # The data positions travel with the state, through every failure and resume.
-            tokens=stage.tokens_before + int(self._state.dataloader.committed.samples) * context.config.training.seq_len,
+            tokens=stage.tokens_before
+            + int(self._state.dataloader.committed.samples) * context.config.training.seq_len,
             losses=tuple(engine.recent_losses()),
             restores=context.incarnation.restores,
             history=context.incarnation.history.after(as_given, context.live.revision.settings),

@@ -295,7 +295,9 @@ def load_anchor(path: Location, model_parts: Sequence[nn.Module]) -> dict[str, t
     return anchor
 
 
-def _allocate_for_script(path: Location, optimizers: Any, present: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+def _allocate_for_script(
+    path: Location, optimizers: Any, present: Mapping[str, torch.Tensor]
+) -> dict[str, torch.Tensor]:
     """Give a script's optimizers the moments that the checkpoint has, and return room for its other state.
 
     Neither need exist before the first step, so only the checkpoint tells their shapes.

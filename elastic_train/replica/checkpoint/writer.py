@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from pathlib import Path
@@ -150,7 +151,7 @@ class CheckpointWriter:
         self._copies = copies or HostCopies()
         # The collective below keeps the other ranks' threads from copying before this.
         self._copies.measure_room()
-        if self._replica_group.any(self._progress.error is not None):
+        if self._group is not None and self._replica_group.any(self._progress.error is not None):
             # Some ranks may have failed in a collective that others never reached.
             dist.destroy_process_group(self._group)
             self._group = _new_group()
@@ -243,7 +244,7 @@ class CheckpointWriter:
                                 staging.prepare()
                         files = TensorFiles(staging, progress, copies)
                         with receive_with(WriterUnpickler):
-                            dcp.save(dict(state), storage_writer=files, process_group=group)
+                            dcp.save(dict(state), storage_writer=files, process_group=group, no_dist=group is None)
                     with _fail_together(group), progress.in_storage():
                         checkpoint = self._finish(files, staging, info, progress) if self._is_rank_0 else None
                 if checkpoint is not None and (reports or self._is_orphan()):
@@ -282,13 +283,17 @@ class CheckpointWriter:
         )
 
 
-def _new_group() -> dist.ProcessGroup:
+def _new_group() -> dist.ProcessGroup | None:
     """Create a group for the writer threads. Their collectives must not interleave with those of training."""
+    if not dist.is_initialized():
+        # A script of one rank need not have a process group, and torch would warn of that at each write.
+        warnings.filterwarnings("ignore", ".*assuming the intent is to save in a single process")
+        return None
     return cast("dist.ProcessGroup", dist.new_group(backend="gloo", timeout=_NO_LIMIT))
 
 
 @contextlib.contextmanager
-def _fail_together(group: dist.ProcessGroup) -> Iterator[None]:
+def _fail_together(group: dist.ProcessGroup | None) -> Iterator[None]:
     """Raise on all ranks if the block fails on one. Otherwise the others would wait for that rank.
 
     Raises:
@@ -300,7 +305,8 @@ def _fail_together(group: dist.ProcessGroup) -> Iterator[None]:
     except BaseException as failure:
         error = failure
     done = torch.tensor([error is None], dtype=torch.int32)
-    dist.all_reduce(done, dist.ReduceOp.MIN, group=group)
+    if group is not None:
+        dist.all_reduce(done, dist.ReduceOp.MIN, group=group)
     if error is not None:
         raise error
     if not done.item():

@@ -22,8 +22,8 @@ from typing import Any, ClassVar, NamedTuple, TextIO
 from elastic_train import runtime
 from elastic_train.config import ConfigError
 from elastic_train.config.length import STEPS
-from elastic_train.config.torchtitan_schema import OPEN_LENGTH
 from elastic_train.config.script import with_steps
+from elastic_train.config.torchtitan_schema import OPEN_LENGTH
 from elastic_train.futures import T
 from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.incarnation import ScriptEnd, TrainEnd
@@ -182,7 +182,8 @@ class ScriptThread:
         if incarnation.config.training.steps == OPEN_LENGTH:
             incarnation = replace(incarnation, config=with_steps(incarnation.config, self.first_step + steps))
             self.services = self.services._replace(incarnation=incarnation)
-        if (resume := incarnation.resume) is not None and resume.info.step > incarnation.make_live_config().schedule.steps:
+        resume = incarnation.resume
+        if resume is not None and resume.info.step > incarnation.make_live_config().schedule.steps:
             raise ConfigError(
                 f"the script's loop has {steps} steps, and {resume.path} is of its step "
                 f"{resume.info.step - self.first_step}: raise join's `steps`, or give --training.steps"

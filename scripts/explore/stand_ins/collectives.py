@@ -226,6 +226,9 @@ class Distributed:
         self._ranks[KERNEL.process] = SimpleNamespace(store=store, rank=rank, ranks=ranks, groups=0)
         KERNEL.on_close.append(self._ranks.clear)
 
+    def is_initialized(self) -> bool:
+        return True
+
     def get_rank(self) -> int:
         return int(self._ranks[KERNEL.process].rank)
 

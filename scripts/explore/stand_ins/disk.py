@@ -109,7 +109,7 @@ class TensorFiles:
         self.written[name] = digest.entry()
 
 
-def save(entries: Mapping[str, Any], *, storage_writer: TensorFiles, process_group: RankGroup) -> None:
+def save(entries: Mapping[str, Any], *, storage_writer: TensorFiles, process_group: RankGroup, no_dist: bool) -> None:
     """As ``torch.distributed.checkpoint.save``: it fails on all ranks or on none."""
     sleep(_WRITE_S * KERNEL.chance.random())
     outcome: Mapping[str, Any] | Exception = storage_writer.written
