@@ -69,7 +69,7 @@ def test_a_lone_replica_that_is_killed_between_and_in_stages_goes_on_in_the_righ
         )
     )
     flags = as_flags({"orchestrator.replicas": 1, "training.steps": 6, "faults.at": '["0.0@9:kill"]'})
-    run = launch(script, *flags, arguments=(str(tmp_path / "mark"),))
+    run = launch(str(script), *flags, arguments=(str(tmp_path / "mark"),))
 
     assert run.wait(END_S) == 0, run.tail()
     assert [event["inner_step"] for event in named(run, "run_restored")] == [6, 6]
