@@ -34,6 +34,7 @@ _POLL_S = 0.02
 _FIRST_INTERVAL_S, _GROWTH = 0.15, 1.6
 _START_S = 10.0
 """After so long the gate lets a step pass although a replica still starts, as that may wait for the next stage."""
+_LEAVE_S = 2.0
 _TIMEOUT_S = 180.0
 _STEPS_BETWEEN = 2
 
@@ -144,6 +145,7 @@ class _Player:
         if not self._wait(lambda: self._newest("failure_detected", replica=replica), _FIRST_INTERVAL_S):
             return False
         self._outcome.kills += 1
+        self._seen_events = self._outcome.events.index(self._newest("failure_detected", replica=replica))
         return self._await_joiner(replica)
 
     def _scale(self, replicas: int) -> bool:
@@ -151,11 +153,13 @@ class _Player:
             reply = send_request(self._run_dir, {"op": "scale", "replicas": replicas})
         except EnvironmentProblem:
             return False
-        before, self._replicas = self._replicas, replicas
+        before, self._replicas, self._seen_events = self._replicas, replicas, len(self._outcome.events)
         if not reply["ok"] or (replicas > before and not self._await_joiner(replicas - 1)):
             return False
-        ended = self._wait(lambda: self._newest("request_ended", number=reply["number"]), _FIRST_INTERVAL_S)
-        return ended and self._newest("request_ended", ok=True) is not None
+        is_changed = self._wait(lambda: self._newest("run_changed"), _FIRST_INTERVAL_S)
+        # The replicas that leave may need one more step.
+        self._open(1)
+        return is_changed and self._wait(lambda: self._newest("request_ended", ok=True), _LEAVE_S)
 
     def _resume(self) -> bool:
         self._program.terminate()

@@ -4,7 +4,9 @@ Its arguments are a socket's path, the packages that no program may import (with
 its path and needs only the standard library, so that a program finds nothing else imported. It ends with its input.
 """
 
+import atexit
 import gc
+import io
 import json
 import os
 import runpy
@@ -31,6 +33,9 @@ class Ban:
 def main() -> None:
     _, path, banned, *modules = sys.argv
     sys.meta_path.insert(0, Ban(banned.split(",")))
+    # The globals of a program that has ended well.
+    ended: list[object] = []
+    atexit.register(_exit_quickly, ended)
     gc.disable()
     for name in modules:
         import_module(name)
@@ -45,8 +50,16 @@ def main() -> None:
     os.chdir(request["folder"])
     sys.argv[:] = request["command"]
     sys.path.insert(0, request["folder"])
-    # The interpreter then exits as after any program: it waits for threads, runs exit handlers and closes files.
-    runpy.run_path(sys.argv[0], run_name="__main__")
+    ended.append(runpy.run_path(sys.argv[0], run_name="__main__"))
+
+
+def _exit_quickly(ended: list[object]) -> None:
+    """The interpreter has waited for threads and run all other exit handlers. To take torch apart would take long."""
+    if ended:
+        for file in gc.get_objects():
+            if issubclass(type(file), io.TextIOWrapper) and not file.closed:
+                file.flush()
+        os._exit(0)
 
 
 def _serve(path: str) -> socket.socket:
