@@ -1,7 +1,8 @@
 """Reads the batches of a dataset with a length and an index.
 
-A sample that raises is left out at once. One that kills its process or hangs is a record, as any in a file: the run
-skips it after two deaths (``read_monitor``). Another sample takes its place, as a loop may count on a batch's size.
+A sample that raises twice while another can be read is left out at once. One that kills its process or hangs is a
+record, as any in a file: the run skips it after two deaths (``read_monitor``). Another sample of its batch takes its
+place, as a loop may count on a batch's size.
 """
 
 from __future__ import annotations
@@ -21,8 +22,6 @@ _PROBED = 12
 _PROBES = 3
 """A dataset with a generator of its own may give the same samples twice by chance."""
 _NAMED = 4
-_OF_ONE_FILE = (None, errno.ENOENT)
-"""Any other error of the system tells of the disk or the network, and not of the sample."""
 
 
 class SampleTask(NamedTuple):
@@ -96,30 +95,43 @@ class SampleReader:
         return digests.pop() if len(digests) == 1 else ""
 
     def _read_each(self, indices: Sequence[Any], errors: dict[str, str]) -> list[Any]:
-        monitor, samples, failure = read_monitor.current(), [], None
+        samples, failed = [], {}
         for index in indices:
-            if (record := _record_of(index)) in self._skipped:
-                continue
-            monitor.report_reading(record)
-            try:
-                samples.append(self._given.dataset[index])
-            except Exception as error:
-                if not self._skips or isinstance(error, MemoryError | ConnectionError | TimeoutError):
-                    raise
-                if isinstance(error, OSError) and error.errno not in _OF_ONE_FILE:
-                    raise
-                errors[record], failure = f"{type(error).__name__}: {error}".partition("\n")[0], error
-            else:
-                self._spare = [index]
-        if not samples and failure is not None and (len(indices) > 1 or not self._spare):
+            if _record_of(index) not in self._skipped:
+                try:
+                    samples.append(self._read_one(index))
+                except Exception as error:
+                    if not self._skips or _is_of_the_system(error):
+                        raise
+                    failed[index] = error
+        if failed and not samples and (len(indices) > 1 or not self._spare):
             # That is the dataset's fault, and not a sample's.
-            monitor.report_reading("")
-            raise failure
+            read_monitor.current().report_reading("")
+            raise next(iter(failed.values()))
+        for index in failed:
+            # In an outage this raises too. After one, the sample can be read.
+            self._read_spare()
+            try:
+                samples.append(self._read_one(index))
+            except Exception as error:
+                errors[_record_of(index)] = f"{type(error).__name__}: {error}".partition("\n")[0]
         samples = samples or self._read_spare()
         return [samples[at % len(samples)] for at in range(len(indices))]
 
+    def _read_one(self, index: Any) -> Any:
+        read_monitor.current().report_reading(_record_of(index))
+        sample, self._spare = self._given.dataset[index], [index]
+        return sample
+
     def _read_spare(self) -> list[Any]:
+        read_monitor.current().report_reading("")
         return [self._given.dataset[self._spare[0] if self._spare else 0]]
+
+
+def _is_of_the_system(error: Exception) -> bool:
+    """Return whether an error tells of the memory, the disk or the network, and not of a sample."""
+    is_of_a_file = not isinstance(error, OSError) or error.errno in (None, errno.ENOENT)
+    return not is_of_a_file or isinstance(error, MemoryError | ConnectionError | TimeoutError)
 
 
 def _record_of(index: Any) -> str:

@@ -107,6 +107,21 @@ def test_an_outage_or_a_whole_batch_is_an_error_with_the_worker_s_traceback(bad,
     assert "in __getitem__" in str(raised.value.__cause__)
 
 
+def test_no_sample_is_skipped_for_a_server_that_is_away_or_fails_once():
+    class Remote(Damaged):
+        def __getitem__(self, index):
+            if self.bad and self.bad.pop(0):
+                raise self.error
+            return index
+
+    with data_of(DataLoader(remote := Remote([], OSError("status 503")), 4, collate_fn=list)) as data:
+        remote.bad = [False, True]
+        assert sorted(data.read((5,))) == [20, 21, 22, 23]
+        remote.bad = [False, *[True] * 9]
+        with pytest.raises(OSError, match="503"):
+            data.read((6,))
+
+
 def test_many_samples_that_raise_end_the_run():
     with data_of(DataLoader(Damaged(range(1, 400, 8), KeyError()), 4)) as data:
         problems = [(data.read((place,)), data.problem)[1] for place in range(21)]
