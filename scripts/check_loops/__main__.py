@@ -26,7 +26,7 @@ _TRAIT = click.Choice([*PARTS, *sorted({trait for part in PARTS.values() for tra
 @click.command(context_settings=command_line.CONTEXT)
 @click.option("--first_seed", type=click.IntRange(min=0), default=0, show_default=True)
 @click.option("--count", type=click.IntRange(min=1), default=10, show_default=True, help="Seeds to try.")
-@click.option("--jobs", type=click.IntRange(min=1), help="Seeds at a time. Default: one more than the cores.")
+@click.option("--jobs", type=click.IntRange(min=1), help="Seeds at a time. Default: two for each core.")
 @click.option("--with", "wanted", type=_PART, metavar="PART", multiple=True, help="Give each seed this part.")
 @click.option("--without", "unwanted", type=_TRAIT, metavar="PART", multiple=True, help="Give no seed this part.")
 @click.option(
@@ -65,7 +65,7 @@ def check(
     trials: list[Trial] = []
     libraries = sorted({name for recipe in recipes for part in recipe.parts for name in part.libraries})
     with suppress(KeyboardInterrupt), run_servers(libraries) as servers:
-        _try_all(recipes, servers, jobs or len(os.sched_getaffinity(0)) + 1, keep, trials)
+        _try_all(recipes, servers, jobs or 2 * len(os.sched_getaffinity(0)), keep, trials)
     summary = summarize(trials, count)
     verdicts = ", ".join(f"{summary[verdict]} {verdict}" for verdict in ("agreed", "refused", "failed"))
     faults = ", ".join(f"{name} {number}" for name, number in summary["faults"].items())

@@ -32,7 +32,9 @@ OUT = "launched"
 
 _POLL_S = 0.02
 _FIRST_INTERVAL_S, _GROWTH = 0.15, 1.6
-_START_S = 10.0
+_LONGEST_INTERVAL_S = 20.0
+"""A run that has not recovered by then, after ten steps, is stuck. It must not reach its end and pass for sound."""
+_START_S = 6.0
 """After so long the gate lets a step pass although a replica still starts, as that may wait for the next stage."""
 _LEAVE_S = 2.0
 _TIMEOUT_S = 180.0
@@ -213,6 +215,8 @@ class _Player:
             waited_s += _POLL_S * self._is_at_gate()
             if waited_s >= interval_s:
                 waited_s, interval_s = 0.0, interval_s * _GROWTH
+                if interval_s > _LONGEST_INTERVAL_S:
+                    raise TimeoutError
                 self._open(1)
 
     def _read_events(self) -> None:

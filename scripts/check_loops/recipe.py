@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Collection
 from dataclasses import dataclass
-from typing import Literal
+from typing import Any, Literal
 
 from scripts.check_loops.parts import data, models, objects, optimizers, runs
 from scripts.check_loops.parts.part import Group, Part
@@ -20,7 +20,7 @@ GROUPS = (
 """In the order of the draw, and of their lines in a script."""
 PARTS = {part.name: part for group in GROUPS for part in group.parts}
 
-_STEPS = 30
+_STEPS, _STEPS_OF_FAULT = 30, 7
 _KILL_POINTS = ("step", "reduce", "vote", "commit")
 
 
@@ -77,6 +77,7 @@ def draw(seed: int, *, wanted: Collection[str] = (), unwanted: Collection[str] =
     for group in GROUPS:
         # With a generator for each group, a seed keeps its other parts when one is added or left out.
         parts += _draw_group(group, random.Random(f"{seed} {group.name}"), forced, [ban, *parts, *_bans(parts)])
+    values: dict[str, Any] = {name: value for part in parts for name, value in part.values.items()}
     chance = random.Random(seed)
     batch = chance.choice((6, 8))
     return Recipe(
@@ -85,10 +86,10 @@ def draw(seed: int, *, wanted: Collection[str] = (), unwanted: Collection[str] =
         batch=batch,
         # The last batch of an epoch is short, but long enough for a batch norm, also on each of two ranks.
         samples=batch * chance.randrange(7, 14) - 1,
-        first_fault_step=chance.randrange(3, 11),
+        first_fault_step=chance.randrange(2, _STEPS - _STEPS_OF_FAULT * len(values["faults"])),
         kill_point=chance.choice(_KILL_POINTS),
         killed_rank=chance.randrange(2),
-        **{name: value for part in parts for name, value in part.values.items()},
+        **values,
     )
 
 

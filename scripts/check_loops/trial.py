@@ -82,7 +82,7 @@ def refusal_of(outcome: Outcome) -> str:
 def troubles_of(outcome: Outcome) -> list[str]:
     """Return what went wrong in the runs. A crash from which they have recovered counts too."""
     failures = outcome.named("failure_detected")
-    killed = [event for event in failures if event.get("signal") in (9, "SIGKILL")][: outcome.kills]
+    killed = [event for event in failures if event.get("signal") == "SIGKILL"][: outcome.kills]
     troubles = [
         f"replica {event['replica']} failed at step {event.get('step')} ({event['cause']}): {event.get('error')}"
         for event in failures
@@ -94,6 +94,6 @@ def troubles_of(outcome: Outcome) -> list[str]:
         if event.get("cause") != "behind"
     ]
     if outcome.exit_code != 0:
-        ending = "has not ended in time" if outcome.exit_code is None else f"has ended with code {outcome.exit_code}"
+        ending = "is stuck" if outcome.exit_code is None else f"has ended with code {outcome.exit_code}"
         troubles += [f"the run {ending}", *outcome.console]
     return list(dict.fromkeys(troubles))
