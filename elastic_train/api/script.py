@@ -115,7 +115,7 @@ class ScriptRun:
         self._first_step = 0
         """The run's step after which this stage begins."""
         self._default_device = torch.get_default_device()
-        self._group: ReplicaGroup | None = None
+        self._group: ReplicaGroup
         self._data: OwnData | None = None
         self._parts: ScriptStep | None = None
         self._state: ScriptState | None = None
@@ -324,15 +324,8 @@ class ScriptRun:
     def _open(self, given: GivenData | None, rows: int | None, accumulate: int, repeat: int) -> ScriptData:
         config = None if self._thread is None else self._thread.services.incarnation.config
         with self._on_host():
-            if config is None:
-                self._group = group = ReplicaGroup(_ALONE_TIMEOUT_S) if dist.is_initialized() else None
-            else:
-                from elastic_train.replica.script.trainer import join_ranks
-
-                self._group = group = join_ranks()
-        shape = StepShape(
-            accumulate, repeat, config.orchestrator.replicas if config else 1, group.ranks if group else 1
-        )
+            self._group = group = ReplicaGroup(_ALONE_TIMEOUT_S if config is None else runtime.LONGEST_PAUSE_S)
+        shape = StepShape(accumulate, repeat, config.orchestrator.replicas if config else 1, group.ranks)
         if given is None and repeat > 1:
             raise ConfigError("repeat needs a dataset of the script's own, and not training.dataset")
         if given is None:
@@ -340,7 +333,7 @@ class ScriptRun:
 
         def gather(text: str) -> list[str]:
             with self._on_host():
-                return group.gather_texts(text) if group else [text]
+                return group.gather_texts(text)
 
         order_seed = config.training.shuffle_seed if config else 0
         # Alone, a sample's error is left to the one who debugs.
@@ -367,7 +360,7 @@ class ScriptRun:
         named = {f"state[{name!r}]": value for name, value in objects.items()}
         self._state = state = ScriptState({**named, "run": parts}, parts.model.device)
         if thread is None:
-            self._alone = LoopAlone(parts, self._group.rank if self._group else 0)
+            self._alone = LoopAlone(parts, self._group.rank)
             return parts
         incarnation = thread.services.incarnation
         if self._data is not None:
@@ -379,7 +372,6 @@ class ScriptRun:
             return parts
         from elastic_train.replica.script.trainer import ScriptTrainer
 
-        assert self._group is not None
         self._first_step = thread.first_step
         evaluate = self._evaluate and self._evaluate_as_the_script
         self._trainer = ScriptTrainer(thread.services, self._group, self._model, parts, state, evaluate)
@@ -465,12 +457,12 @@ class ScriptRun:
         if self._places and not self._is_of_release_0_4:
             seed_generators(self._seed, "pass", self._places[0])
         else:
-            rank, micro_batch = self._group.rank if self._group else 0, self._pass.micro_batch if self._pass else ()
-            seed_generators(self._seed, self._first_step + self.step_number, rank, *micro_batch)
+            micro_batch = self._pass.micro_batch if self._pass else ()
+            seed_generators(self._seed, self._first_step + self.step_number, self._group.rank, *micro_batch)
 
     def _agree_on_epoch(self) -> None:
         """Ranks that set their rates by epochs of their own would drift apart."""
-        if self._data and self._group and self._data.has_own_epochs:
+        if self._data and self._data.has_own_epochs:
             own = self._data.epoch_at(self._trained_places())
             with self._on_host():
                 self._epoch_of_ranks = min(self._group.gather_int(own))

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 
 import psutil
 import torch
-import torch.distributed as dist
 from torch import nn
 from torch.distributed.tensor import DTensor
 
@@ -50,13 +49,6 @@ _CHANGED_IN_EVALUATION = (
 )
 
 
-def join_ranks() -> ReplicaGroup:
-    """Return the group of the replica's ranks. A script of one rank need not have set up torch.distributed."""
-    if not dist.is_initialized():
-        dist.init_process_group("gloo")
-    return ReplicaGroup(runtime.LONGEST_PAUSE_S)
-
-
 class ScriptTrainer:
     """Implements ``ModelTrainer``, and builds the rank's ``loop``."""
 
@@ -76,11 +68,12 @@ class ScriptTrainer:
             ConfigError: the script does not fit the run's config.
         """
         config = with_batch(services.incarnation.config, step_parts.divisible_rows, step_parts.passes)
+        ranks = config.orchestrator.procs_per_replica
         if step_parts.changes_finished_gradients:
             config = replace(config, diloco=replace(config.diloco, overlap_backward=False))
-        elif replica_group.ranks > 1 and not any(isinstance(p, DTensor) for p in step_parts.model.parameters()):
+        elif ranks > 1 and not any(isinstance(p, DTensor) for p in step_parts.model.parameters()):
             raise ConfigError(
-                f"the {replica_group.ranks} ranks of a replica would each train a model of their own: pass join the "
+                f"the {ranks} ranks of a replica would each train a model of their own: pass join the "
                 "model as DDP or FSDP wraps it, or launch more replicas with orchestrator.procs_per_replica = 1"
             )
         if config.validation.enable and evaluate is None:
