@@ -45,6 +45,9 @@ class Recipe:
     accumulate: int = 1
     stages: tuple[str, ...] = ("",)
     """The lines with which each begins."""
+    keeps_optimizer: bool = False
+    """Whether later stages go on with the optimizers and the schedule of the first."""
+    counts_epochs: bool = False
     has_given_length: bool = False
     """Whether ``--training.steps`` gives the stages their length, rather than the script."""
     evaluates: bool = False
@@ -71,7 +74,7 @@ class Recipe:
 
 def draw(seed: int, *, wanted: Collection[str] = (), unwanted: Collection[str] = ()) -> Recipe:
     """Return a seed's recipe. It has the ``wanted`` parts, and no ``unwanted`` part or trait."""
-    forced = [PARTS[name] for name in wanted]
+    forced = [PARTS[name] for each in wanted for name in (each, *PARTS[each].needs)]
     ban = Part("", excludes=tuple(unwanted))
     parts: list[Part] = []
     for group in GROUPS:
@@ -96,7 +99,7 @@ def draw(seed: int, *, wanted: Collection[str] = (), unwanted: Collection[str] =
 def _bans(parts: list[Part]) -> list[Part]:
     """What a later pass of another rank finds in a buffer depends on whether DDP accumulates under ``no_sync``."""
     present = {word for part in parts for word in (part.name, *part.traits)}
-    return [Part("", excludes=("reads_buffer",))] if {"ddp", "accumulation"} <= present else []
+    return [Part("", excludes=("reads_buffer",))] if {"ddp_on_two_ranks", "accumulation"} <= present else []
 
 
 def _draw_group(group: Group, chance: random.Random, forced: list[Part], earlier: list[Part]) -> list[Part]:
@@ -104,6 +107,7 @@ def _draw_group(group: Group, chance: random.Random, forced: list[Part], earlier
     chosen = [part for part in group.parts if part in forced]
     # Sorting by these keys draws by the shares, without putting back.
     for part in sorted(group.parts, key=lambda part: chance.expovariate(part.share)):
-        if len(chosen) < count and part not in chosen and all(map(part.fits, (*earlier, *forced, *chosen))):
+        is_possible = all(map(part.fits, (*earlier, *forced, *chosen))) and all(PARTS[n] in earlier for n in part.needs)
+        if len(chosen) < count and part not in chosen and is_possible:
             chosen.append(part)
     return sorted(chosen, key=group.parts.index)

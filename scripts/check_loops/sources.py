@@ -93,6 +93,23 @@ fully_shard(model.second, mesh=mesh)
 fully_shard(model, mesh=mesh)
 """
 
+# On the CPU, accelerate's placement would only copy each buffer, and so part it from the script's other names for it.
+_ACCELERATOR = """
+from accelerate import Accelerator, DistributedDataParallelKwargs
+
+accelerator = Accelerator(
+    cpu=True,
+    device_placement=False,
+    gradient_accumulation_steps={accumulate},
+    kwargs_handlers=[DistributedDataParallelKwargs(find_unused_parameters={has_unused})],
+)
+"""
+# A prepared schedule steps once for each rank, so only that of a single rank is the plain one.
+_PREPARE = """\
+wrapped, data, *optimizers = accelerator.prepare(model, data, *optimizers)
+if RANKS == 1 and "schedule" in state:
+    schedule = state["schedule"] = accelerator.prepare(schedule)"""
+
 
 def write_sources(recipe: Recipe, folder: Path) -> None:
     """Write both programs into the folder, with all that they import and read."""
@@ -133,8 +150,8 @@ def _program(recipe: Recipe, *, is_plain: bool) -> str:
     if is_distributed:
         lines += ['dist.init_process_group("gloo")', _SHARD if recipe.wrapper == "fsdp" else ""]
     if recipe.wrapper == "accelerate":
-        lines += ["from accelerate import Accelerator"]
-        lines += [f"accelerator = Accelerator(cpu=True, gradient_accumulation_steps={recipe.accumulate})"]
+        accelerator = _ACCELERATOR.format(accumulate=recipe.accumulate, has_unused=recipe.has_unused)
+        lines += ["from accelerate.data_loader import prepare_data_loader" if is_plain else accelerator]
     lines.append(_lines(recipe, "built"))
     for number in range(len(recipe.stages)):
         lines += _stage(recipe, number, is_plain=is_plain)
@@ -160,22 +177,22 @@ with open(OUT / 'stages.txt', 'a') as log:
     lines += [
         f"torch.manual_seed({seed}), np.random.seed({seed}), random.seed({seed})",
         recipe.stages[number],
-        f"steps = {recipe.lengths[number]}",
+        f"steps = {sum(recipe.lengths) if recipe.keeps_optimizer else recipe.lengths[number]}",
         "trained = [parameter for parameter in model.parameters() if parameter.requires_grad]",
-        _lines(recipe, "stage"),
+        "" if number and recipe.keeps_optimizer else _lines(recipe, "stage"),
         f"held['stage_{number + 1}'] = {{'optimizers': optimizers, 'schedule': state.get('schedule')}}",
     ]
-    return lines + (_plain_loop(recipe) if is_plain else _launched_loop(recipe, sum(recipe.lengths[:number])))
+    return lines + (_plain_loop if is_plain else _launched_loop)(recipe, number)
 
 
-def _launched_loop(recipe: Recipe, steps_before: int) -> list[str]:
+def _launched_loop(recipe: Recipe, stage: int) -> list[str]:
     wrapping = {
         "ddp": f"wrapped = nn.parallel.DistributedDataParallel(model, find_unused_parameters={recipe.has_unused})",
-        "accelerate": "wrapped, data, *optimizers = accelerator.prepare(model, data, *optimizers)",
+        "accelerate": _PREPARE,
     }
     joining = ["wrapped", "optimizers", "state=state"]
     joining += [f"clip={recipe.clip}"] * bool(recipe.clip) + ["evaluate=evaluate"] * recipe.evaluates
-    joining += ["steps=steps"] * (not recipe.has_given_length)
+    joining += [f"steps={recipe.lengths[stage]}"] * (not recipe.has_given_length)
     reading = ["data", *["BATCH"] * (recipe.kind != "loader")]
     reading += [f"accumulate={recipe.accumulate}"] * (recipe.accumulate > 1 and recipe.wrapper != "accelerate")
     reading += [f"repeat={recipe.repeat}"] * (recipe.repeat > 1)
@@ -183,13 +200,14 @@ def _launched_loop(recipe: Recipe, steps_before: int) -> list[str]:
     repeated = "losses = losses * (run.once(lambda: batch['x'][:, 0].sigmoid()) + run.repetition / 4)"
     body = [
         "step = run.step_number",
-        f"wait_at_gate({steps_before} + step)",
+        f"wait_at_gate({sum(recipe.lengths[:stage])} + step)",
         _lines(recipe, "before_pass"),
         "losses = wrapped(batch, step)",
         repeated if recipe.repeat > 1 else "",
         _loss(recipe),
         "accelerator.backward(loss)" if recipe.wrapper == "accelerate" else "loss.backward()",
         f"if run.step(loss{', weight' if recipe.counts else ''}):",
+        "    epoch = run.epoch" if recipe.counts_epochs else "",
         _lines(recipe, "after_step", 1) or "    pass",
     ]
     return [
@@ -201,11 +219,12 @@ def _launched_loop(recipe: Recipe, steps_before: int) -> list[str]:
     ]
 
 
-def _plain_loop(recipe: Recipe) -> list[str]:
+def _plain_loop(recipe: Recipe, stage: int) -> list[str]:
     readers = recipe.replicas * recipe.ranks
     count = readers * recipe.accumulate
     loader = "DataLoader(make_data(rank), BATCH)" if recipe.kind == "stream" else "make_data(rank)"
-    loader = f"accelerator.prepare({loader})" if recipe.wrapper == "accelerate" else loader
+    if recipe.wrapper == "accelerate":
+        loader = f"prepare_data_loader({loader}, num_processes=RANKS, process_index=rank)"
     loaders = f"[{loader} for rank in range({recipe.ranks if recipe.is_split_by_rank else 1})]"
     reading = f"read_dataset(make_data(0), BATCH, {count})"
     repeated = f"losses = losses * (batch['x'][:, 0].sigmoid() + (step - 1) % {recipe.repeat} / 4)"
@@ -228,11 +247,12 @@ def _plain_loop(recipe: Recipe) -> list[str]:
         f"nn.utils.clip_grad_norm_(trained, {recipe.clip})" if recipe.clip else "",
         "for optimizer in optimizers:\n    optimizer.step()",
         "model.zero_grad()",
+        f"epoch = step * {count} * BATCH // SAMPLES" if recipe.counts_epochs else "",
         _lines(recipe, "after_step"),
     ]
     return [
         f"data = plain_ranks.{reading if recipe.kind == 'dataset' else f'read_loaders({loaders}, {count})'}",
-        "for step in range(1, steps + 1):",
+        f"for step in range(1, {recipe.lengths[stage]} + 1):",
         _indented(body, 1),
     ]
 

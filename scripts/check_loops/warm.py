@@ -22,7 +22,14 @@ from elastic_train.replica.startup.fork_supervisor import SCRIPT_MODULES, ForkSu
 
 COMMAND_LINE = Path(__file__).with_name("warm_launch.py")
 
-_ENVIRONMENT = {"OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1", "CUDA_VISIBLE_DEVICES": "", "HF_HUB_OFFLINE": "1"}
+_ENVIRONMENT = {
+    "OMP_NUM_THREADS": "1",
+    "PYTHONUNBUFFERED": "1",
+    "CUDA_VISIBLE_DEVICES": "",
+    "HF_HUB_OFFLINE": "1",
+    # pyarrow's allocator starts a thread, about which each fork would warn.
+    "PYTHONWARNINGS": "ignore:This process:DeprecationWarning",
+}
 _OF_CONTROLLERS = ("elastic_train.cli", "elastic_train.orchestrator.run", "unittest.mock", "numpy")
 _OF_PLAIN_LOOPS = ("torch._dynamo",)
 _READY_S, _POLL_S = 300.0, 0.05

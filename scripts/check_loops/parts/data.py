@@ -15,9 +15,17 @@ _OF_DATASETS = """
 """
 
 
-def _loader(name: str, arguments: str, share: float = 1.0, *, top: str = "") -> Part:
+_GLOBAL = ("global_generators",)
+
+
+def _loader(name: str, arguments: str, share: float = 1.0, *, top: str = "", traits: tuple[str, ...] = ()) -> Part:
     return Part(
-        name, share, top=top, data=f"return DataLoader(dataset, {arguments}, num_workers=WORKERS)", values=_LOADER
+        name,
+        share,
+        traits,
+        top=top,
+        data=f"return DataLoader(dataset, {arguments}, num_workers=WORKERS)",
+        values=_LOADER,
     )
 
 
@@ -26,9 +34,9 @@ DATA = Group(
     (
         Part("dataset", 10, traits=("no_loader",), data="return dataset"),
         _loader("loader_in_order", "BATCH, drop_last=True"),
-        _loader("shuffling_loader", "BATCH, shuffle=True", 2),
+        _loader("shuffling_loader", "BATCH, shuffle=True", 2, traits=_GLOBAL),
         _loader("loader_with_generator", "BATCH, shuffle=True, generator=torch.Generator().manual_seed(5)"),
-        _loader("weighted_sampler", "BATCH, sampler=WeightedRandomSampler(1.0 + dataset.y, 5 * BATCH)"),
+        _loader("weighted_sampler", "BATCH, sampler=WeightedRandomSampler(1.0 + dataset.y, 5 * BATCH)", traits=_GLOBAL),
         Part(
             "distributed_sampler",
             2,
@@ -42,6 +50,7 @@ DATA = Group(
         _loader(
             "batch_sampler",
             "batch_sampler=Buckets()",
+            traits=_GLOBAL,
             top="""
                 class Buckets:
                     def __iter__(self):

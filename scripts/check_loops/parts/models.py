@@ -51,6 +51,13 @@ PARAMETERS = Group(
             losses="losses = losses + (self.coarse(x.bfloat16()).float() - 3 * x[:, :4] - 2).square().mean(1) / 8",
         ),
         Part(
+            "float64_layer",
+            0.5,
+            excludes=("fsdp",),
+            init="self.fine = nn.Linear(8, 8, dtype=torch.float64)",
+            forward="hidden = hidden + self.fine(hidden.double()).tanh().float()",
+        ),
+        Part(
             "scalar_parameter",
             excludes=("fsdp",),
             init="self.gain = nn.Parameter(torch.tensor(1.0))",
@@ -208,6 +215,13 @@ BUFFERS = Group(
                 self.register_buffer("last", torch.zeros(5, dtype=torch.bfloat16))
             """,
             forward="if self.training:\n    self.total += 1e9 * x.sum(0).double()\n    self.last.copy_(x[0])",
+        ),
+        Part(
+            "changing_buffer_that_is_not_persistent",
+            0.5,
+            traits=_READ,
+            init="self.register_buffer('warmth', torch.zeros(()), persistent=False)",
+            forward="if self.training:\n    self.warmth += 0.02\nhidden = hidden * (1 + self.warmth)",
         ),
         Part(
             "spectral_norm",

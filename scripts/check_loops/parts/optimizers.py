@@ -113,6 +113,15 @@ SCHEDULES = Group(
             before_pass="for group, peak in groups:\n    group['lr'] = peak * 8 / (8 + step)",
         ),
         Part(
+            "schedule_by_epochs",
+            2,
+            needs=("dataset", "no_repeat"),
+            excludes=("stage_with_same_optimizer",),
+            stage="schedule = state['schedule'] = rates.ExponentialLR(optimizers[0], 0.9)",
+            after_step="while schedule.last_epoch < epoch:\n    schedule.step()",
+            values={"counts_epochs": True},
+        ),
+        Part(
             "rate_decayed_by_script",
             after_step="for group in optimizers[0].param_groups:\n    group['lr'] *= 0.96",
         ),

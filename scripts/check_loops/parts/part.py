@@ -17,6 +17,8 @@ class Part:
     traits: tuple[str, ...] = ()
     excludes: tuple[str, ...] = ()
     """Names and traits of the parts with which plain PyTorch fails, or has no single result."""
+    needs: tuple[str, ...] = ()
+    """Names of parts in earlier groups."""
 
     top: str = ""
     """Before the model's class."""

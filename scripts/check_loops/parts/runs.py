@@ -27,12 +27,14 @@ FAULTS = Group(
     ),
 )
 
+_DDP = ("two_ranks", "ddp_on_two_ranks")
+
 RANKS = Group(
     "ranks",
     (
         Part("one_rank", 12),
         Part("ddp_on_one_rank", values={"wrapper": "ddp"}),
-        Part("ddp", 1.3, traits=("two_ranks",), values={"wrapper": "ddp", "ranks": 2}),
+        Part("ddp", 1.3, traits=_DDP, values={"wrapper": "ddp", "ranks": 2}),
         Part(
             "fsdp",
             1.3,
@@ -41,6 +43,15 @@ RANKS = Group(
             libraries=("torch.distributed.fsdp",),
         ),
         Part("accelerate", excludes=("no_loader",), values={"wrapper": "accelerate"}, libraries=("accelerate",)),
+        # The plain loop has one set of global generators for the loaders of both ranks.
+        Part(
+            "accelerate_on_two_ranks",
+            0.4,
+            traits=("accelerate", *_DDP),
+            excludes=("no_loader", "global_generators"),
+            values={"wrapper": "accelerate", "ranks": 2, "is_split_by_rank": True},
+            libraries=("accelerate",),
+        ),
     ),
 )
 
@@ -56,7 +67,7 @@ ACCUMULATION = Group(
 STAGES = Group(
     "stages",
     (
-        Part("one_stage", 10),
+        Part("one_stage", 13),
         Part("stage_with_new_optimizer", values={"stages": ("", "")}),
         Part(
             "stage_that_unfreezes",
@@ -69,6 +80,16 @@ STAGES = Group(
             values={"stages": ("", "model.first.requires_grad_(False)\nmodel.head.weight.data.mul_(0.5)")},
         ),
         Part("stage_with_new_head", excludes=("fsdp",), values={"stages": ("", "model.head = nn.Linear(8, 3)")}),
+        Part(
+            "stage_with_new_model",
+            excludes=("fsdp",),
+            values={"stages": ("", "held['first_model'], model = model, Model()")},
+        ),
+        Part(
+            "stage_with_same_optimizer",
+            excludes=("accelerate",),
+            values={"stages": ("", ""), "keeps_optimizer": True},
+        ),
         Part("three_stages", 0.5, values={"stages": ("", "", "")}),
     ),
 )
