@@ -85,7 +85,7 @@ def join(
     if clip is not None and not clip > 0:
         raise ConfigError(f"clip is {clip}: give a norm above 0, or None")
     length = None if steps is None else _count("steps", steps)
-    return ScriptRun(model, optimizers, dict(state or {}), clip, evaluate, length)
+    return ScriptRun(model, optimizers, state if isinstance(state, dict) else dict(state or {}), clip, evaluate, length)
 
 
 class ScriptRun:
@@ -249,6 +249,7 @@ class ScriptRun:
                 result = self._parts.end_pass(loss, _count("weight", weight, least=0))
             self._has_stepped = self._steps.step(result) and not self._is_warming_up
             if not self._has_stepped:
+                self._parts.gradients.set_aside()
                 return False
             self._agree_on_epoch()
             if not self._is_of_release_0_4:
@@ -357,8 +358,17 @@ class ScriptRun:
             as_release_0_4=self._is_of_release_0_4,
         )
         # Also alone, so that a mistake shows before the first launch.
-        named = {f"state[{name!r}]": value for name, value in objects.items()}
-        self._state = state = ScriptState({**named, "run": parts}, parts.model.device)
+        stand_ins = {
+            name: objects.get(name, {}) for name, value in self.state.items() if objects.get(name) is not value
+        }
+        self._state = state = ScriptState(
+            {"run": parts},
+            parts.model.device,
+            entries=self.state,
+            stand_ins=stand_ins,
+            shared=parts.live_objects,
+            group=self._group,
+        )
         if thread is None:
             self._alone = LoopAlone(parts, self._group.rank)
             return parts
@@ -420,7 +430,7 @@ class ScriptRun:
                 self._pass, self._has_stepped = next(passes, None), False
                 if self._steps.end is not None:
                     return
-                parts.begin_pass(self.step_number)
+                parts.begin_pass(self.step_number, self._pass.micro_batch if self._pass else None)
                 if self._pass is not None:
                     (batch,) = self._pass.batches
                 elif batch is None and trainer is not None:

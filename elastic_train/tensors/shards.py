@@ -33,8 +33,8 @@ def reshard(part: torch.nn.Module) -> None:
 
 
 def host_copy(tensor: torch.Tensor) -> torch.Tensor:
-    """A clone of this rank's part on the host."""
-    return local(tensor.detach()).to("cpu", copy=True)
+    """A contiguous clone of this rank's part on the host."""
+    return local(tensor.detach()).to("cpu", copy=True, memory_format=torch.contiguous_format)
 
 
 @torch.no_grad()
@@ -98,17 +98,16 @@ def load_optimizer(optimizer: torch.optim.Optimizer, source: Sequence[dict[str, 
         state: dict[str, Any] = {}
         shape = local(parameter.detach()).shape
         for key, value in entries.items():
+            existing = optimizer.state.get(parameter, {}).get(key)
             if not isinstance(value, torch.Tensor):
                 state[key] = value
+            elif isinstance(existing, torch.Tensor) and _fits(local(existing), value):
+                state[key] = existing
+                copies.append((local(existing), value))
             elif value.dim() == 0 and shape != value.shape:
                 state[key] = value.to(parameter.device if counters_on_device else "cpu", copy=True)
             elif value.shape == shape:
-                existing = optimizer.state.get(parameter, {}).get(key)
-                fits = isinstance(existing, torch.Tensor) and (existing.shape, existing.dtype) == (
-                    parameter.shape,
-                    value.dtype,
-                )
-                state[key] = existing if fits else torch.empty_like(parameter, dtype=value.dtype)
+                state[key] = torch.empty_like(parameter, dtype=value.dtype)
                 copies.append((local(state[key]), value))
             elif not (isinstance(parameter, DTensor) or isinstance(optimizer, torch.optim.Adam)):
                 state[key] = value.to(parameter.device, copy=True)
@@ -119,9 +118,15 @@ def load_optimizer(optimizer: torch.optim.Optimizer, source: Sequence[dict[str, 
         target.copy_(value)
     for parameter, state in states:
         if state:
-            optimizer.state[parameter] = state
+            own = optimizer.state.setdefault(parameter, {})
+            own.clear()
+            own.update(state)
         else:
             optimizer.state.pop(parameter, None)
+
+
+def _fits(target: torch.Tensor, value: torch.Tensor) -> bool:
+    return (target.shape, target.dtype) == (value.shape, value.dtype)
 
 
 def tensor_bytes(state: object) -> int:

@@ -38,7 +38,7 @@ def results(run, tmp_path):
 
 def assert_as_plain_loop(saved, steps, step_samples):
     expected = own_loop.plain_loop(steps, step_samples)
-    # Each replica counts its own passes.
+    # It counts the passes of slot 0, which are more when the batches are divided.
     del expected["calls"], saved["tensors"]["calls"]
     torch.testing.assert_close(saved["tensors"], expected, atol=2e-5, rtol=0)
     assert (saved["steps"], saved["schedule"]) == (steps, steps)
@@ -85,10 +85,6 @@ def test_replicas_of_two_ranks_survive_a_kill_and_a_resume(launch, tmp_path, wra
     resumed = {"resume": first.run_dir, "faults.at": "[]", "debug.min_step_s": 0}
     saved = results(start(launch, tmp_path, 150, resumed, *arguments, name="resumed"), tmp_path)
 
-    # Each rank has its own, and a step of two passes moves it once.
-    expected = own_loop.plain_loop(150, 8 * own_loop.BATCH)["seen"]
-    assert (saved["tensors"]["seen"] - expected).abs().max() < 0.2 < expected.min() / 2
-    saved["tensors"]["seen"] = expected
     assert_as_plain_loop(saved, 150, 8 * own_loop.BATCH)
 
 

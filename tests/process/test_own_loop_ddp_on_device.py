@@ -34,6 +34,6 @@ def test_ddp_of_two_ranks_survives_a_kill_on_accelerators(launch, simulated, tmp
     saved = torch.load(tmp_path / "out.pt")["tensors"]
     expected = own_loop.plain_loop(STEPS, REPLICAS * RANKS * own_loop.BATCH)
     # A pass changes these by its own batch, and the plain loop has one batch for the whole step.
-    for name in ("seen", "calls"):
+    for name in ("calls",):
         del saved[name], expected[name]
     torch.testing.assert_close(saved, expected, atol=2e-5, rtol=0)

@@ -29,20 +29,18 @@ def make_dataset():
 
 
 class Model(nn.Module):
-    """``seen`` and ``calls`` change in each pass, as a batch norm's buffers do. The script changes ``temperature``."""
+    """Each pass changes ``calls``. The script changes ``temperature``."""
 
     def __init__(self):
         super().__init__()
         self.layers = nn.Sequential(nn.Linear(WIDTH, 16), nn.Tanh(), nn.Linear(16, 16), nn.Tanh())
         self.head = nn.Linear(16, CLASSES)
         self.head.bias.requires_grad_(False)
-        self.register_buffer("seen", torch.zeros(WIDTH))
         self.register_buffer("temperature", torch.tensor(2.0))
         self.register_buffer("calls", torch.tensor(0))
 
     def forward(self, inputs):
         if self.training:
-            self.seen = 0.9 * self.seen + 0.1 * (1 + inputs.mean((0, 1)))
             self.calls += 1
         return self.head(self.layers(inputs)) / self.temperature
 

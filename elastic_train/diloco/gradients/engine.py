@@ -281,6 +281,7 @@ class GradientEngine(OuterSync):
         if math.isfinite(largest):
             self._drop_non_finite_gradients()
         make_report = cache(partial(self._make_report, largest))
+        self._opener.whole_slots |= self._runner.needs_whole_slots
         met = self._opener.open(self._outer_step, make_report, self._runner.held)
         self._wait_s += runtime.monotonic() - began
         if self._join_is_due:
@@ -419,6 +420,7 @@ class GradientEngine(OuterSync):
         """Step the optimizer with the mean. Return the gradient's norm."""
         grad_norm = self._runner.install(step)
         self._donor.withdraw()
+        self._state.take_buffers(step.buffers)
         self._hooks.optimize(step.outer_step, step.tallies)
         self._runner.discard()
         self._hooks.log_step(step.loss, step.max_loss, grad_norm)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 import torch
 
@@ -27,6 +27,33 @@ class Clipping(NamedTuple):
     """The ranks of the replica that have this rank's parameters, as shards or as copies."""
 
 
+class BufferChanges(NamedTuple):
+    """What a rank's passes have done to its ``LeadingBuffers``."""
+
+    are_by_passes: bool
+    """Whether any pass has ever changed one. The next pass of its slot must see that, so one replica trains both."""
+    packed: torch.Tensor | None = None
+    """Bytes on the host; None if all are those of the last commit."""
+
+
+class LeadingBuffers(Protocol):
+    """Buffers without a mean. All replicas take those that rank 0 has after the passes of a step's first slot."""
+
+    def changes(self, slot: int | None) -> BufferChanges:
+        """``slot`` is the first, if this rank has trained its passes and is rank 0."""
+
+    def take(self, packed: torch.Tensor | None) -> None:
+        """Take those of a commit, before the optimizer's step. More bytes may follow the packed ones."""
+
+
+@runtime_checkable
+class HasLeadingBuffers(Protocol):
+    """A part of a model."""
+
+    @property
+    def leading_buffers(self) -> LeadingBuffers | None: ...
+
+
 class StepHooks(LoopHooks, Protocol):
     """All ranks of a replica make the same calls in the same order, but a server's thread reads the counters."""
 
@@ -46,6 +73,7 @@ class StepHooks(LoopHooks, Protocol):
         """Return what this rank's passes since the last call add to a step beside their gradients.
 
         That is int64 ``[n]`` on any device, such as the tokens that each expert got. Integers add up in any order.
+        float64 costs an exchange of its own.
         """
 
     def clipping(self) -> Clipping:

@@ -18,6 +18,7 @@ from torch import nn
 
 from elastic_train.device import read_scalars
 from elastic_train.diloco.frozen import FrozenParameters
+from elastic_train.diloco.gradients.hooks import HasLeadingBuffers
 from elastic_train.diloco.model_tensors import CARRIED, OtherState, persistent_buffers
 from elastic_train.tensors.hashes import combine, hash_tensors
 from elastic_train.tensors.shards import StateMismatch, load_optimizer, load_tensors, local
@@ -62,6 +63,7 @@ class ModelState:
     ) -> None:
         self.other = other
         """It is in no piece either, and in no hash."""
+        self.leading = next((part.leading_buffers for part in model_parts if isinstance(part, HasLeadingBuffers)), None)
         model = nn.ModuleList(model_parts)
         self.parameters: list[nn.Parameter] = [each for each in model.parameters() if each.requires_grad]
         self.frozen = frozen or FrozenParameters()
@@ -134,6 +136,11 @@ class ModelState:
         by_id = {id(self.parameters[int(index)]): entries for index, entries in moments.items()}
         for optimizer in self._optimizers:
             load_optimizer(optimizer, [by_id.get(id(parameter)) for parameter in _parameters_of(optimizer)])
+
+    def take_buffers(self, packed: torch.Tensor | None) -> None:
+        """As ``LeadingBuffers.take``."""
+        if self.leading is not None:
+            self.leading.take(packed)
 
     def copy_gradients(self, piece: Piece) -> dict[int, torch.Tensor]:
         """Return host copies of a piece's gradients, by their parameter's index."""

@@ -314,6 +314,8 @@ class PiecewiseHeal:
 
     def _optimize(self, step: AveragedStep, *, is_first_piece: bool) -> None:
         """Step the parameters that have gradients. Buffers, revision and data positions belong to the first piece."""
+        if is_first_piece:
+            self._state.take_buffers(step.buffers)
         self._hooks.optimize(step.outer_step, step.tallies, moves_buffers=is_first_piece)
         if is_first_piece:
             self._connections.take_changes(step.known_changes, step.outer_step, step.participants)

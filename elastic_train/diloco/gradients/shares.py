@@ -85,7 +85,12 @@ class BatchShape:
 
 
 def deal(
-    wanted: Share, participants: Collection[int], held: Mapping[int, Share], spared: int | None = None
+    wanted: Share,
+    participants: Collection[int],
+    held: Mapping[int, Share],
+    spared: int | None = None,
+    *,
+    whole_slots: bool = False,
 ) -> dict[int, Share]:
     """Return each participant's share, so that each wanted micro-batch is in exactly one.
 
@@ -96,7 +101,10 @@ def deal(
         held: the micro-batches whose gradients each participant has. They are summed, so none can be taken out. Of two
             that hold the same micro-batch, the one that holds fewer starts again.
         spared: a participant that gets no more of the others', since they may kill it. Not the only one.
+        whole_slots: whether all micro-batches of a slot must go to one participant.
     """
+    if whole_slots:
+        return _deal_slots(wanted, participants, held, spared)
     shares: dict[int, set[MicroBatch]] = {slot: set() for slot in sorted(participants)}
     missing = set(wanted)
     for slot in sorted(shares, key=lambda slot: -len(held.get(slot, ()))):
@@ -117,3 +125,25 @@ def deal(
     for load, slot in sorted(loads, key=lambda entry: entry[1]):
         shares[slot].update(islice(in_order, load - len(shares[slot])))
     return {slot: frozenset(share) for slot, share in shares.items()}
+
+
+def divides_slots(shares: Mapping[int, Share]) -> bool:
+    """Return whether two participants have micro-batches of the same slot."""
+    slots = [slot for share in shares.values() for slot in {micro_batch.slot for micro_batch in share}]
+    return len(slots) > len(set(slots))
+
+
+def _deal_slots(
+    wanted: Share, participants: Collection[int], held: Mapping[int, Share], spared: int | None
+) -> dict[int, Share]:
+    """Deal the first micro-batch of each slot, and let the others follow it. One that holds a part starts again."""
+
+    def firsts(share: Share) -> Share:
+        return frozenset(MicroBatch(slot, 0) for slot, _ in share)
+
+    def whole(share: Share) -> Share:
+        slots = {slot for slot, _ in share}
+        return frozenset(micro_batch for micro_batch in wanted if micro_batch.slot in slots)
+
+    kept = {slot: firsts(share) for slot, share in held.items() if share == whole(share)}
+    return {slot: whole(share) for slot, share in deal(firsts(wanted), participants, kept, spared).items()}

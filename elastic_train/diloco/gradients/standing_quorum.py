@@ -72,6 +72,8 @@ class StandingQuorum:
     """By the slots of the participants."""
     spared: int | None = None
     """As for ``deal``."""
+    whole_slots: bool = False
+    """Likewise."""
     commits: int = 0
     has_leaver: bool = False
     """Whether a member said in the last step that it is drained."""
@@ -100,7 +102,8 @@ class StandingQuorum:
     def count_commit(self, has_leaver: bool) -> None:
         if not self.commits:
             # The first deal followed what each member held from an earlier attempt.
-            self.shares = deal(frozenset().union(*self.shares.values()), self.shares, {}, self.spared)
+            wanted = frozenset().union(*self.shares.values())
+            self.shares = deal(wanted, self.shares, {}, self.spared, whole_slots=self.whole_slots)
         self.commits += 1
         self.has_leaver = has_leaver
 
@@ -117,6 +120,8 @@ class QuorumOpener:
         """The participants of the last commit."""
         self.trained: Mapping[int, int] = {}
         """By slot, the newest incarnation that has taken part in a commit. It clears the suspects before it."""
+        self.whole_slots = False
+        """Whether this replica needs that of ``deal``. It then holds for all members."""
         self.retries = Retries(connections, hooks)
         self._patience = 0
         """Commits before a quorum ends for a replica outside it. One that hangs would end each after a step."""
@@ -214,7 +219,7 @@ class QuorumOpener:
                 shape = self._shape.split(max((other.passes for other in attempt.participants), default=1))
                 slots = max(shape.replicas, *(max(own_slot(r.slot), r.data_slot) + 1 for r in attempt.reports))
                 own = shape.to_ints(frozenset(b for b in held if attempt.is_participant and b.slot < slots), slots)
-                rows = peer_group.gather_ints([*self._count_suspects(attempt), *own])
+                rows = peer_group.gather_ints([*self._count_suspects(attempt), int(self.whole_slots), *own])
         except IncompatibleReplica:
             raise
         except Exception as error:
@@ -233,7 +238,8 @@ class QuorumOpener:
         if not is_guest(report.slot):
             connections.sync_events.on_quorum(number, [other.slot for other in attempt.reports])
         suspects = _Suspects(*self._replica_group.broadcast([max(row[i] for row in rows) for i in (0, 1)]).wait())
-        held_by = {other.slot: shape.from_ints(row[2:]) for other, row in zip(attempt.reports, rows, strict=True)}
+        held_by = {other.slot: shape.from_ints(row[3:]) for other, row in zip(attempt.reports, rows, strict=True)}
+        self.whole_slots = any(row[2] for row in rows)
         quorum = self._deal(attempt, shape, held_by, suspects)
         has_missed = connections.peers.awaits_quorum_outside(quorum.members)
         self._patience = min(2 * self._patience + 1, connections.config.sync_every) if has_missed else 0
@@ -275,7 +281,8 @@ class QuorumOpener:
         takes_over = connections.config.constant_batch and not is_unsafe
         wanted = shape.of_slots(range(shape.replicas) if takes_over else (p.data_slot for p in attempt.participants))
         spared = min(slots) if suspects.total and takes_over and len(slots) > 1 else None
-        return StandingQuorum(opening=attempt, shares=deal(wanted, slots, held, spared), spared=spared)
+        shares = deal(wanted, slots, held, spared, whole_slots=self.whole_slots)
+        return StandingQuorum(opening=attempt, shares=shares, spared=spared, whole_slots=self.whole_slots)
 
     def has_changed_to_diloco(self, outer_step: int) -> bool:
         """Return whether a peer with that outer step has. Unlike the run's end, that step is in every revision."""

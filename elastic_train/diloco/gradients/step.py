@@ -21,10 +21,10 @@ from elastic_train.diloco.common.reduce import Reducer
 from elastic_train.diloco.common.reports import OUTLIER_RATIO, MemberReport
 from elastic_train.diloco.compress import make_codec
 from elastic_train.diloco.engine import Passes
-from elastic_train.diloco.gradients.hooks import PassResult, StepHooks
+from elastic_train.diloco.gradients.hooks import BufferChanges, PassResult, StepHooks
 from elastic_train.diloco.gradients.mean import GradientMean
 from elastic_train.diloco.gradients.model_state import ModelState
-from elastic_train.diloco.gradients.shares import MicroBatch, Share
+from elastic_train.diloco.gradients.shares import MicroBatch, Share, divides_slots
 from elastic_train.diloco.gradients.standing_quorum import StandingQuorum
 from elastic_train.diloco.int_record import IntRecord, float_bits
 from elastic_train.exchange.communicator import ExchangeError
@@ -57,6 +57,10 @@ class _Totals(IntRecord):
     is_outlier: bool = False
     wants_quorum: bool
     is_draining: bool
+    needs_whole_slots: bool = False
+    """As ``BufferChanges.are_by_passes``."""
+    buffer_words: int = 0
+    """The size of the changed buffers that it sends, in int64."""
 
     @classmethod
     def of_replica(cls, ranks: Sequence[_Totals]) -> _Totals:
@@ -68,6 +72,8 @@ class _Totals(IntRecord):
             state_hash=combine(rank.state_hash for rank in ranks),
             wants_quorum=any(rank.wants_quorum for rank in ranks),
             is_draining=any(rank.is_draining for rank in ranks),
+            needs_whole_slots=any(rank.needs_whole_slots for rank in ranks),
+            buffer_words=ranks[0].buffer_words,
         )
 
 
@@ -85,6 +91,8 @@ class AveragedStep:
     """Of the summed gradients."""
     progress: torch.Tensor
     tallies: torch.Tensor
+    buffers: torch.Tensor | None = None
+    """For ``LeadingBuffers.take``."""
     ends_quorum: bool
     has_leaver: bool
     """Whether a member is drained."""
@@ -129,6 +137,8 @@ class StepRunner:
         self._passes: dict[MicroBatch, PassResult] = {}
         self._tallies = hooks.take_tallies().zero_()
         self._recent_norms: deque[float] = deque(maxlen=WINDOW)
+        self.needs_whole_slots = False
+        """Whether a member's passes have changed its ``LeadingBuffers``. The same on all ranks."""
 
     @property
     def held(self) -> Share:
@@ -175,6 +185,8 @@ class StepRunner:
         state_hash = self._state.hash() if compares_states else 0
         squares = self._wait_for_sum(attempt)
         losses = [result.loss for result in self._passes.values() if result.loss is not None]
+        changes = self._buffer_changes(quorum)
+        words = _as_words(changes.packed)
         rank_totals = _Totals(
             is_complete=attempt.error is None,
             squares=squares,
@@ -183,12 +195,15 @@ class StepRunner:
             state_hash=state_hash,
             wants_quorum=wants_quorum,
             is_draining=self._hooks.is_draining(),
+            needs_whole_slots=changes.are_by_passes,
+            buffer_words=0 if words is None else len(words),
         )
         totals = _Totals.of_replica(connections.replica_group.gather_records(rank_totals))
+        self.needs_whole_slots |= totals.needs_whole_slots
         step = None
         if totals.is_complete:
             try:
-                step = self._exchange_totals(quorum, totals)
+                step = self._exchange_totals(quorum, totals, words)
             except (ExchangeError, Objection) as error:
                 attempt.error = error
         if step is None and not isinstance(attempt.error, Objection):
@@ -199,6 +214,9 @@ class StepRunner:
         # Equal sums have equal norms. A pass over the sum for a hash would cost every step.
         commit_result = connections.committer.vote(attempt, float_bits(squares))
         has_committed = commit_result.outcome is CommitOutcome.COMMITTED
+        if has_committed and step is not None and step.buffers is not None:
+            # Only rank 0 has got them, and the others have zeros.
+            step = replace(step, buffers=connections.replica_group.sum(step.buffers).view(torch.uint8))
         return StepOutcome(step=step if has_committed else None, error=attempt.error, reason=commit_result.reason)
 
     def install(self, step: AveragedStep) -> float:
@@ -223,6 +241,13 @@ class StepRunner:
         if quorum is not None:
             self.mean.start(quorum.weights, lambda: self._hooks.on_fault_point("reduce"))
 
+    def _buffer_changes(self, quorum: StandingQuorum) -> BufferChanges:
+        if self._state.leading is None:
+            return BufferChanges(are_by_passes=False)
+        first = min(min(share) for share in quorum.shares.values() if share)
+        leads = first in self._passes and self._connections.replica_group.rank == 0
+        return self._state.leading.changes(first.slot if leads else None)
+
     def _per_label(self, labels: int) -> float:
         """Return the factor from a sum over the hooks' divisor to a mean over ``labels``."""
         return self._divisor / labels if labels else 1.0
@@ -235,8 +260,10 @@ class StepRunner:
             attempt.error = error
             return 0.0
 
-    def _exchange_totals(self, quorum: StandingQuorum, totals: _Totals) -> AveragedStep:
+    def _exchange_totals(self, quorum: StandingQuorum, totals: _Totals, words: torch.Tensor | None) -> AveragedStep:
         """Sum data positions and tallies, and gather the members' totals, in one operation.
+
+        Tallies of floats take one more, and so do changed buffers, of which ``words`` has this rank's.
 
         Raises:
             Objection: on every member that gets the result.
@@ -250,13 +277,18 @@ class StepRunner:
         is_outlier = (quorum.commits > 0 and norm > OUTLIER_RATIO * usual) or norm > _ABSURD_RATIO * max(1.0, usual)
         rows = torch.zeros(peer_group.world, len(fields(_Totals)), dtype=torch.int64)
         rows[peer_group.rank] = torch.tensor(replace(totals, is_outlier=is_outlier).to_ints())
-        parts = (rows, progress, self._tallies.cpu())
+        tallies = self._tallies.to("cpu", copy=True)
+        parts = [rows, progress] if tallies.is_floating_point() else [rows, progress, tallies]
         message = torch.cat([part.view(-1) for part in parts])
         peer_group.all_reduce(message, metadata=True)
-        rows, progress, tallies = (
+        rows, progress, *summed = (
             flat.view_as(part)
             for flat, part in zip(message.split_with_sizes([p.numel() for p in parts]), parts, strict=True)
         )
+        if summed:
+            (tallies,) = summed
+        else:
+            peer_group.all_reduce(tallies, metadata=True)
         members = [_Totals.from_ints(row) for row in rows.tolist()]
         participants = [t for t, member in zip(members, quorum.members, strict=True) if member.slot in quorum.shares]
         if not all(math.isfinite(member.squares) for member in members):
@@ -265,6 +297,13 @@ class StepRunner:
             raise Objection("the replicas' states differ")
         if any(participant.is_outlier for participant in participants):
             raise Objection(f"the mean of the gradients is over {OUTLIER_RATIO:g} times the usual size")
+        if any(participant.needs_whole_slots for participant in participants) and divides_slots(quorum.shares):
+            raise Objection("a pass has changed buffers, so one replica must train all passes of its slot")
+        buffers = None
+        if size := max(participant.buffer_words for participant in participants):
+            buffers = torch.zeros(size, dtype=torch.int64) if words is None else words
+            if connections.replica_group.rank == 0:
+                peer_group.all_reduce(buffers, metadata=True)
         labels = sum(participant.labels for participant in participants)
         return AveragedStep(
             commit=quorum.new_attempt().commit,
@@ -274,8 +313,14 @@ class StepRunner:
             norm=norm,
             progress=progress,
             tallies=tallies,
+            buffers=buffers,
             ends_quorum=any(member.wants_quorum for member in members),
             has_leaver=any(member.is_draining for member in members),
             known_changes=quorum.known_changes,
             participants=quorum.opening.participants if quorum.known_changes else (),
         )
+
+
+def _as_words(packed: torch.Tensor | None) -> torch.Tensor | None:
+    """Return bytes as int64, filled up with zeros. A sum with the zeros of all other members keeps their bits."""
+    return None if packed is None else torch.cat([packed, packed.new_zeros(-len(packed) % 8)]).view(torch.int64)

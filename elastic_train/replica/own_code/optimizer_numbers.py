@@ -22,6 +22,7 @@ from elastic_train.tensors.shards import local
 
 IN_GROUP = f"{CARRIED}group/"
 
+_IS_CARRYING = "carries_numbers"
 _TYPES = {bool: torch.bool, int: torch.int64, float: torch.float64}
 
 
@@ -32,12 +33,19 @@ def carry_numbers(optimizer: torch.optim.Optimizer, scheduled: Collection[str] =
         scheduled: the settings that a schedule changes between the steps.
     """
     step, left_out = optimizer.step, (*scheduled, "initial_lr")
+    # A script may go on with it in its next stage.
+    if hasattr(step, _IS_CARRYING):
+        return
     attributes = _Place("attribute", vars(optimizer), left_out)
     groups = [_Place("group", group, left_out) for group in optimizer.param_groups]
 
     # A schedule has marked the function, and warns if it is replaced.
     @wraps(step)
     def carrying_step(_: object, *inputs: Any, **options: Any) -> Any:
+        # A script may add a group, and `load_state_dict` replaces them.
+        groups.extend(_Place("group", group, left_out) for group in optimizer.param_groups[len(groups) :])
+        for place, values in zip(groups, optimizer.param_groups, strict=False):
+            place.values = values
         stepped = [group for group in groups if any(p.grad is not None for p in group.values["params"])]
         parameters = [parameter for group in stepped for parameter in group.values["params"]]
         # A parameter without a gradient may be one that a joiner has not got yet.
@@ -58,6 +66,7 @@ def carry_numbers(optimizer: torch.optim.Optimizer, scheduled: Collection[str] =
                     optimizer.state[parameter].update(carried)
         return result
 
+    setattr(carrying_step, _IS_CARRYING, True)
     # A method, since torch's schedules wrap its function.
     optimizer.step = MethodType(carrying_step, optimizer)  # type: ignore[method-assign]
 

@@ -11,8 +11,12 @@
 - ``step``: what a step does around the script's passes
 - ``data``: its data, and what the replicas must agree on in it
 - ``model``: the tensors of its model that the replicas keep equal
+- ``norm_statistics``: the buffers of its norm layers, which take a mean
+- ``buffers``: its other buffers, which end as under DDP
+- ``gradients``: keeps the gradients of a step's earlier passes from the script
 - ``optimizers``: its optimizers' moments and learning rates
 - ``state``: its other state, as tensors
+- ``state_encoding``: turns its values into JSON, and loads into them
 
 Nothing here imports torchtitan, so the script may use any version of that, or none.
 """

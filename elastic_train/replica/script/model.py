@@ -1,47 +1,79 @@
 """The tensors of a script's model that the replicas keep equal, in a module of their own.
 
 Engines and checkpoints get that module, and never the script's. So they meet no wrapper, no hook, and no parameter that
-FSDP has gathered. It has the script's own parameters, but copies of the buffers: a forward pass changes those, as a
-batch norm's, while a peer may be fetching the state of the last commit.
+FSDP has gathered. It has the script's own parameters, but copies of the buffers of floats: a forward pass changes
+those, as a batch norm's, while a peer may be fetching the state of the last commit.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import torch
 from torch import nn
+from torch.distributed.tensor import DTensor
+from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.parallel import DistributedDataParallel
 
 from elastic_train.config import ConfigError
 from elastic_train.diloco.model_tensors import MODULE, canonical_fqn
+from elastic_train.replica.script.buffers import NO_SLOT, OtherBuffers
+from elastic_train.replica.script.norm_statistics import COUNT, NormStatistics, Place
 from elastic_train.replica.wrapped.layers import layer_list
 from elastic_train.tensors.hashes import hash_tensors
 from elastic_train.tensors.shards import local
 
-_TALLY_UNIT = 2.0**-32
-"""Of a buffer's change in an integer. The sum over all passes of a step may then reach two billion."""
+_OUTSIDE = "outside"
 _SAMPLED = 256
 
 
 class SharedModel(nn.Module):
     """Has the tensors under the names that they have in the unwrapped model, after ``MODULE``."""
 
-    def __init__(self, model: nn.Module) -> None:
+    def __init__(
+        self,
+        model: nn.Module,
+        outside: Sequence[torch.Tensor] = (),
+        *,
+        passes: int = 1,
+        as_release_0_4: bool = False,
+    ) -> None:
+        """
+        Args:
+            outside: parameters that the script trains beside the model.
+            passes: of one slot in a step.
+            as_release_0_4: whether all shared buffers take the mean, and those that are not persistent are left alone.
+        """
         super().__init__()
         self._original = [_unwrapped(model)]
         """In a list, so that it is no child."""
-        self._places: list[tuple[nn.Module, str]] = []
-        self._copies: list[torch.Tensor] = []
-        self.own_buffers: dict[str, tuple[nn.Module, str]] = {}
-        """The places of the persistent buffers that have no mean, such as a count of batches or a mask of -inf."""
-        self.after_step: torch.Tensor | None = None
-        """With averaged gradients: the buffers as the script has left them after the last step, from which the next
-        step's passes begin. What it has done to them thus becomes part of the passes' changes."""
+        self._places: dict[str, Place] = {}
+        self._copies: dict[str, torch.Tensor] = {}
         self._frozen_hash: int | None = None
         self._twins: dict[nn.Module, nn.Module] = {}
+        self.extra_states: dict[str, nn.Module] = {}
+        """The modules with ``get_extra_state``."""
         self.add_module(MODULE.rstrip("."), self._twin_of(self._original[0], ""))
+        if outside:
+            self.add_module(_OUTSIDE, holder := nn.Module())
+            for number, parameter in enumerate(outside):
+                holder._parameters[str(number)] = _checked(parameter, f"{number} outside the model")
         self._frozen = [(name, parameter) for name, parameter in self.named_parameters() if not parameter.requires_grad]
+        self._first_buffers = self._persistent_buffers()
+
+        places, copies = self._places, self._copies
+        means = [name for name in copies if as_release_0_4 or _has_mean(places[name])]
+        norms = {places[name].module for name in means if isinstance(places[name].module, _NormBase)}
+        counts = {name: at for name, at in places.items() if at.module in norms and at.key == COUNT and _is_plain(at)}
+        counts = {name: at for name, at in counts.items() if at.live is not None and name not in copies}
+        self.statistics = NormStatistics([places[name] for name in means], [copies[n] for n in means], counts, passes)
+        taken = {*means, *counts}
+        rest = {name: at for name, at in places.items() if name not in taken}
+        rest = {name: at for name, at in rest.items() if _is_persistent(at) or not as_release_0_4}
+        self.other_buffers = OtherBuffers({n: at for n, at in rest.items() if _is_plain(at)}, copies, self.device)
+        self._constants = {name: (at.live, _version(at)) for name, at in rest.items() if not _is_plain(at)}
+        """Buffers that are sparse, quantized or sharded."""
 
     @property
     def device(self) -> torch.device:
@@ -52,48 +84,38 @@ class SharedModel(nn.Module):
         """What ``diloco.fragments`` divides."""
         return dict(enumerate(self._twins[layer] for layer in layer_list(self._original[0]).children()))
 
-    @torch.no_grad()
+    @property
+    def leading_buffers(self) -> OtherBuffers | None:
+        """As ``hooks.HasLeadingBuffers``. A pass in a model without any costs nothing for them."""
+        return self.other_buffers or None
+
     def write_buffers(self) -> None:
-        """Give the script's model the shared buffers."""
-        if self.after_step is not None:
-            _fill(self._live_buffers(), self.after_step)
-        elif self._copies:
-            torch._foreach_copy_(self._live_buffers(), self._copies)
+        """Give the script's model the buffers of the last step. What it then does to them will be undone."""
+        self.statistics.write()
+        self.other_buffers.begin_passes(NO_SLOT)
 
-    @torch.no_grad()
-    def read_buffers(self) -> None:
-        """Take the buffers as the script has left them."""
-        self.after_step = None
-        if self._copies:
-            torch._foreach_copy_(self._copies, self._live_buffers())
-
-    @torch.no_grad()
-    def keep_buffers(self) -> None:
-        """Make them ``after_step``."""
-        if self._copies:
-            self.after_step = _flat(self._live_buffers())
-
-    @torch.no_grad()
-    def buffer_changes(self) -> torch.Tensor | None:
-        """Return how far a pass has moved the buffers, as integers; None if there are none."""
-        if not self._copies:
-            return None
-        change = _flat(self._live_buffers()) - _flat(self._copies)
-        return change.nan_to_num_(0.0, 0.0, 0.0).div_(_TALLY_UNIT).round_().long()
-
-    @torch.no_grad()
-    def move_buffers(self, changes: torch.Tensor, passes: int) -> None:
-        """Move the buffers by the mean of so many ``buffer_changes``."""
-        if self._copies:
-            moved = _flat(self._copies).add_(changes.to(self._copies[0].device).double() / passes, alpha=_TALLY_UNIT)
-            _fill(self._copies, moved)
-            self.after_step = None
+    def live_buffers(self) -> dict[str, torch.Tensor]:
+        return {name: live for name, place in self._places.items() if (live := place.live) is not None}
 
     def forget_frozen(self) -> None:
         self._frozen_hash = None
 
-    def check_frozen(self) -> None:
-        """Raise ConfigError if the first values of a frozen parameter have changed since the last call."""
+    def check_constants(self) -> None:
+        """Raise ConfigError if the script has changed what no replica gets, since the last call.
+
+        Of a frozen parameter only the first values are compared.
+        """
+        if added := sorted(self._persistent_buffers() - self._first_buffers):
+            raise ConfigError(
+                f"the script has registered the buffer {added[0]} in its loop, which a restarted replica would lack: "
+                "register it before the loop, as None if it has no value yet"
+            )
+        for name, (tensor, version) in self._constants.items():
+            if self._places[name].live is not tensor or _version(self._places[name]) != version:
+                raise ConfigError(
+                    f"the script changes the buffer {name}, which is sparse, quantized or sharded, so that the "
+                    "replicas cannot keep it equal: make it a plain tensor"
+                )
         before = self._frozen_hash
         self._frozen_hash = hash_tensors({name: local(p.detach()).reshape(-1)[:_SAMPLED] for name, p in self._frozen})
         if before not in (None, self._frozen_hash):
@@ -102,9 +124,11 @@ class SharedModel(nn.Module):
                 "such a module, like an EMA teacher, out of the model, and pass it in join's state"
             )
 
-    def _live_buffers(self) -> list[torch.Tensor]:
-        """A pass may have replaced one."""
-        return [local(getattr(module, name)) for module, name in self._places]
+    def _persistent_buffers(self) -> set[str]:
+        modules = self._original[0].named_modules()
+        return {
+            f"{path}.{key}".lstrip(".") for path, m in modules for key in m._buffers if _is_persistent(Place(m, key))
+        }
 
     def _twin_of(self, module: nn.Module, path: str) -> nn.Module:
         if module in self._twins:
@@ -113,21 +137,15 @@ class SharedModel(nn.Module):
             return self._twins.setdefault(module, self._twin_of(inner, path))
         twin = self._twins[module] = nn.Module()
         for name, parameter in module.named_parameters(recurse=False, remove_duplicate=False):
-            if parameter.is_complex():
-                raise ConfigError(f"the parameter {path}{name} is complex: keep it as torch.view_as_real shows it")
-            # The engines exchange flat memory, which channels_last would put in another order.
-            if not parameter.is_contiguous():
-                parameter.data = parameter.data.contiguous()
-            twin._parameters[name] = parameter
-        for name, buffer in module.named_buffers(recurse=False):
-            if name in module._non_persistent_buffers_set:
-                continue
-            if buffer.is_floating_point() and bool(local(buffer).isfinite().all()):
-                twin._buffers[name] = copy = buffer.detach().clone(memory_format=torch.contiguous_format)
-                self._places.append((module, name))
-                self._copies.append(local(copy))
-            else:
-                self.own_buffers[path + name] = (module, name)
+            twin._parameters[name] = _checked(parameter, path + name)
+        for name, buffer in module._buffers.items():
+            place = self._places[path + name] = Place(module, name)
+            is_dense = buffer is not None and buffer.layout == torch.strided and not buffer.is_meta
+            if buffer is not None and is_dense and _is_persistent(place) and _is_finite(buffer):
+                copy = buffer.detach().clone(memory_format=torch.contiguous_format)
+                twin._buffers[name] = self._copies[path + name] = copy
+        if type(module).get_extra_state is not nn.Module.get_extra_state:
+            self.extra_states[path] = module
         for name, child in module._modules.items():
             if child is not None:
                 twin._modules[name] = self._twin_of(child, f"{path}{name}.")
@@ -142,10 +160,36 @@ def _unwrapped(module: Any) -> nn.Module:
     return next(map(_unwrapped, wrapped), module)
 
 
-def _fill(tensors: list[torch.Tensor], flat: torch.Tensor) -> None:
-    parts = flat.split_with_sizes([tensor.numel() for tensor in tensors])
-    torch._foreach_copy_(tensors, [part.view_as(tensor) for part, tensor in zip(parts, tensors, strict=True)])
+def _checked(parameter: Any, name: str) -> Any:
+    if parameter.is_complex():
+        raise ConfigError(f"the parameter {name} is complex: keep it as torch.view_as_real shows it")
+    # The engines exchange flat memory, which channels_last would put in another order.
+    if not parameter.is_contiguous():
+        parameter.data = parameter.data.contiguous()
+    return parameter
 
 
-def _flat(tensors: list[torch.Tensor]) -> torch.Tensor:
-    return torch.cat([tensor.reshape(-1) for tensor in tensors]).double()
+def _is_finite(buffer: torch.Tensor) -> bool:
+    """Floats of 8 bits lack the arithmetic that the engines need."""
+    return buffer.is_floating_point() and buffer.itemsize > 1 and bool(local(buffer).isfinite().all())
+
+
+def _is_persistent(place: Place) -> bool:
+    return place.key not in place.module._non_persistent_buffers_set
+
+
+def _has_mean(place: Place) -> bool:
+    """Each rank has another part of a sharded buffer, so none can take rank 0's."""
+    is_statistic = isinstance(place.module, _NormBase) and place.key in ("running_mean", "running_var")
+    return is_statistic or isinstance(place.live, DTensor)
+
+
+def _is_plain(place: Place) -> bool:
+    live = place.live
+    if live is None:
+        return True
+    return live.layout == torch.strided and not (live.is_quantized or live.is_meta or isinstance(live, DTensor))
+
+
+def _version(place: Place) -> int:
+    return 0 if place.live is None or place.live.is_inference() else place.live._version

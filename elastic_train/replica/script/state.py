@@ -1,132 +1,182 @@
 """What a script keeps beside its model and its optimizers' moments, as named tensors.
 
-Peers and checkpoints carry tensors and nothing else. So the rest of the objects' ``state_dict`` becomes JSON, whose
-bytes are one more tensor. Reading that calls nothing that it names, as unpickling would.
+Peers and checkpoints carry tensors and nothing else. So the rest of the state becomes JSON (``state_encoding``), whose
+bytes are one more tensor.
 """
 
 from __future__ import annotations
 
 import json
-from collections import Counter, OrderedDict
+import math
 from collections.abc import Callable, Mapping
+from types import MappingProxyType
 from typing import Any
 
-import numpy as np
 import torch
 from torch.distributed.tensor import DTensor
 
+from elastic_train import runtime
 from elastic_train.config import ConfigError
+from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.replica.script.state_encoding import (
+    MISSING,
+    Beginning,
+    Decoder,
+    Encoder,
+    can_be_filled,
+    flat_copy,
+    has_state_dict,
+)
+from elastic_train.tensors.hashes import hash_tensors
 from elastic_train.tensors.shards import StateMismatch, local
 
 _JSON = "json"
 _LEAST_JSON_BYTES = 1 << 10
-_MAPPINGS: Mapping[str, type] = {"dict": dict, "OrderedDict": OrderedDict, "Counter": Counter}
-_SEQUENCES: Mapping[str, type] = {"list": list, "tuple": tuple, "set": set, "bytes": bytes}
+_ENTRIES = "<entries>"
+"""In the JSON: the names that the state began with, and the keys that ``entries`` has now."""
+_TIME_PER_CHECK = 200
+"""The training between two searches for problems takes this many times as long as a search."""
 
 
 class ScriptState:
     """Implements ``model_tensors.OtherState``."""
 
-    def __init__(self, objects: Mapping[str, Any], device: torch.device) -> None:
-        """``objects`` are by their names in messages. Each is a dict, or has the two methods of a ``state_dict``.
-
-        A tensor that was on an accelerator is loaded onto ``device``.
+    def __init__(
+        self,
+        objects: Mapping[str, Any],
+        device: torch.device,
+        *,
+        entries: dict[str, Any] | None = None,
+        stand_ins: Mapping[str, Any] = MappingProxyType({}),
+        shared: Callable[[], Mapping[str, Any]] = dict,
+        group: ReplicaGroup | None = None,
+    ) -> None:
+        """
+        Args:
+            objects: by their names in messages.
+            device: gets the tensors that were on an accelerator, and that the script lacks.
+            entries: the script's own dict of further objects, which it may change in its loop.
+            stand_ins: for some keys of that, the object to carry instead, such as an empty dict.
+            shared: returns the tensors and optimizers that the run carries itself, by name.
+            group: of the replica's ranks, whose states may differ.
 
         Raises:
-            ConfigError: one is or has something that cannot be carried.
+            ConfigError: an object is or has something that cannot be carried.
         """
-        for name, value in objects.items():
-            if not (isinstance(value, dict) or (hasattr(value, "state_dict") and hasattr(value, "load_state_dict"))):
+        self._objects, self._entries = objects, {} if entries is None else entries
+        self._stand_ins = stand_ins
+        self._device = device
+        self._shared = shared
+        self._group = group
+        self._first_names = list(self._named())
+        for name, value in self._named().items():
+            if not can_be_filled(value):
                 raise ConfigError(
                     f"{name} is a {type(value).__name__}, which a restarted replica cannot get: pass an object with "
                     "state_dict and load_state_dict, or keep the value in a dict"
                 )
-        self._objects = objects
-        self._device = device
-        self.tensors()
+        self._beginning = Beginning()
+        if problems := self._encode()[1].problems:
+            raise ConfigError(problems[0])
+        self._beginning.is_complete = True
+        self._checked_at = runtime.monotonic()
+        self._check_every = self._steps_to_check = 1
 
     def tensors(self) -> dict[str, torch.Tensor]:
-        tensors: dict[str, torch.Tensor] = {}
-        content = {name: _encode(_state_of(value), name, tensors) for name, value in self._objects.items()}
-        text = json.dumps(content).encode()
-        # A snapshot reuses its memory as long as the sizes stay.
-        padded = text.ljust(max(_LEAST_JSON_BYTES, 1 << len(text).bit_length()))
-        return {_JSON: torch.frombuffer(bytearray(padded), dtype=torch.uint8), **tensors}
+        """A checkpoint takes a name from any one rank. So what differs from rank 0's gets a name of its own."""
+        tensors = self._own_tensors()
+        if self._group is None or self._group.ranks == 1:
+            return tensors
+        rank, whole = self._group.rank, {name: t for name, t in tensors.items() if not isinstance(t, DTensor)}
+        hashes = {name: hash_tensors({f"{name} {t.dtype} {t.shape}": t}) for name, t in whole.items()}
+        first = set(self._group.broadcast(self._sized_as_first(list(hashes.values()))).wait())
+        differing = {name for name in whole if hashes[name] not in first}
+        return {_of_rank(rank, name) if name in differing else name: tensor for name, tensor in tensors.items()}
 
     def find_problem(self) -> str:
-        """Return why a part of the state cannot be carried any more; empty if all can. Call it after each step."""
-        return ""
+        """Return why a part of the state cannot be carried any more; empty if all can. Call it after each step.
+
+        All ranks must call this, and get the same answer. They search at the same steps, as a ``state_dict`` may run
+        collectives.
+        """
+        self._steps_to_check -= 1
+        if self._steps_to_check:
+            return ""
+        began = runtime.monotonic()
+        problem = next(iter(self._encode()[1].problems), "")
+        step_s = (began - self._checked_at) / self._check_every
+        self._checked_at = runtime.monotonic()
+        affordable = math.ceil(_TIME_PER_CHECK * (self._checked_at - began) / max(step_s, 1e-6))
+        # The first steps take longer than the later ones, and one search may have been held up.
+        every = max(1, min(affordable, 2 * self._check_every))
+        if self._group is not None:
+            every, problem = max(self._group.gather_int(every)), max(self._group.gather_texts(problem))
+        self._check_every = self._steps_to_check = every
+        return problem
 
     def plain_values(self) -> bytes:
         """Return all but the tensors, to compare it."""
-        return self.tensors()[_JSON].numpy().tobytes()
+        return json.dumps(self._encode()[0]).encode()
 
     def export(self) -> dict[str, torch.Tensor]:
         # As bytes, because a snapshot with an infinite number counts as damaged.
-        return {name: _flat_copy(local(tensor)).view(torch.uint8) for name, tensor in self.tensors().items()}
+        return {name: flat_copy(local(tensor)).view(torch.uint8) for name, tensor in self._own_tensors().items()}
 
     def load(self, tensors: Mapping[str, torch.Tensor]) -> None:
-        content, present = json.loads(tensors[_JSON].numpy().tobytes()), self.tensors()
-        if differing := sorted(content.keys() ^ self._objects.keys()):
+        def stored(name: str) -> torch.Tensor:
+            own = _of_rank(self._group.rank if self._group else 0, name)
+            return tensors[own if own in tensors else name]
+
+        content = json.loads(stored(_JSON).numpy().tobytes())
+        first_names, keys = content.pop(_ENTRIES, None) or (list(content), list(self._entries))
+        if differing := sorted(set(first_names) ^ set(self._first_names)):
             raise StateMismatch(f"only one of this script and the run so far has {' and '.join(differing)}")
+        decoder = Decoder(stored, self._shared(), self._device)
 
-        def tensor_at(path: str, dtype: str, shape: list[int], is_cpu: bool) -> torch.Tensor:
-            stored, own = tensors[path], present.get(path)
-            if isinstance(stored, DTensor):
-                return stored
-            values = _flat_copy(stored).view(getattr(torch, dtype)).view(shape)
-            if not isinstance(own, DTensor):
-                return values.to("cpu" if is_cpu else self._device)
-            sharded = torch.empty_like(own.detach())
-            local(sharded).copy_(values)
-            return sharded
+        def load(name: str, own: Any) -> Any:
+            # Release 0.4 stored an object as its bare state.
+            if has_state_dict(own) and content[name][:1] in (["dict"], ["OrderedDict"]):
+                decoder.load_object(content[name], own, name)
+                return own
+            return decoder.load(content[name], own, name)
 
-        for name, value in self._objects.items():
-            state = _decode(content[name], tensor_at)
-            if isinstance(value, dict):
-                value.clear()
-                value.update(state)
-            else:
-                value.load_state_dict(state)
+        present = self._entries | dict(self._stand_ins)
+        loaded = {key: load(_entry_name(key), present.get(key, MISSING)) for key in keys}
+        loaded |= {key: value for key, value in self._entries.items() if key in self._stand_ins}
+        self._entries.clear()
+        self._entries.update({key: value for key, value in loaded.items() if value is not MISSING})
+        for name, own in self._objects.items():
+            load(name, own)
 
+    def _named(self) -> dict[str, Any]:
+        entries = {_entry_name(key): self._stand_ins.get(key, value) for key, value in self._entries.items()}
+        return entries | dict(self._objects)
 
-def _flat_copy(tensor: torch.Tensor) -> torch.Tensor:
-    """Unlike a clone, it has the stride 1 even with less than two elements, as a view of another type needs."""
-    return torch.empty(tensor.numel(), dtype=tensor.dtype, device="cpu").copy_(tensor.reshape(-1))
+    def _encode(self) -> tuple[dict[str, Any], Encoder]:
+        encoder = Encoder(self._beginning, self._shared())
+        content = {name: encoder.encode(value, name) for name, value in self._named().items()}
+        keys = [key for key in self._entries if isinstance(key, str | int)]
+        if len(keys) < len(self._entries):
+            encoder.problems.append("a key of the state is no string: give each entry a name")
+        return {**content, _ENTRIES: [self._first_names, keys]}, encoder
 
+    def _own_tensors(self) -> dict[str, torch.Tensor]:
+        content, encoder = self._encode()
+        text = json.dumps(content).encode()
+        # A snapshot reuses its memory as long as the sizes stay.
+        padded = text.ljust(max(_LEAST_JSON_BYTES, 1 << len(text).bit_length()))
+        return {_JSON: torch.frombuffer(bytearray(padded), dtype=torch.uint8), **encoder.tensors}
 
-def _state_of(value: Any) -> Any:
-    return dict(value) if isinstance(value, dict) else value.state_dict()
-
-
-def _encode(value: Any, path: str, tensors: dict[str, torch.Tensor]) -> Any:
-    """Return a value as JSON, where a list is a kind and its arguments. Add its tensors to ``tensors``."""
-    is_numpy = isinstance(value, np.ndarray | np.generic)
-    if is_numpy and not value.shape and not value.dtype.hasobject:
-        return _encode(value.item(), path, tensors)
-    if value is None or type(value) in (bool, int, float, str):
-        return value
-    if isinstance(value, torch.Tensor) or (is_numpy and value.dtype.kind in "biufc"):
-        tensor = tensors[path] = torch.from_numpy(value.copy()) if is_numpy else value.detach()
-        dtype = str(tensor.dtype).removeprefix("torch.")
-        return ["array" if is_numpy else "tensor", path, dtype, list(local(tensor).shape), tensor.is_cpu]
-    if type(value) in _MAPPINGS.values():
-        pairs = [[_encode(key, path, {}), _encode(entry, f"{path}[{key!r}]", tensors)] for key, entry in value.items()]
-        return [type(value).__name__, *pairs]
-    if type(value) in _SEQUENCES.values():
-        return [type(value).__name__, *(_encode(entry, f"{path}[{at}]", tensors) for at, entry in enumerate(value))]
-    raise ConfigError(
-        f"{path} is a {type(value).__name__}, which a restarted replica cannot get, as nothing is unpickled: keep only "
-        "tensors, arrays, numbers and strings, in lists, tuples, sets or plain dicts"
-    )
+    def _sized_as_first(self, values: list[int]) -> list[int]:
+        """Return as many numbers as rank 0 has, for its broadcast."""
+        assert self._group is not None
+        count = self._group.broadcast_int(len(values))
+        return [0] * count if self._group.rank else values
 
 
-def _decode(value: Any, tensor_at: Callable[..., torch.Tensor]) -> Any:
-    if not isinstance(value, list):
-        return value
-    kind, *arguments = value
-    if kind in ("tensor", "array"):
-        return tensor_at(*arguments) if kind == "tensor" else tensor_at(*arguments).numpy()
-    if kind in _MAPPINGS:
-        return _MAPPINGS[kind]({_decode(key, tensor_at): _decode(entry, tensor_at) for key, entry in arguments})
-    return _SEQUENCES[kind](_decode(entry, tensor_at) for entry in arguments)
+def _entry_name(key: object) -> str:
+    return f"state[{key!r}]"
+
+
+def _of_rank(rank: int, name: str) -> str:
+    return f"rank {rank}/{name}"

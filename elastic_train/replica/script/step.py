@@ -3,15 +3,15 @@
 A script's gradients are those of its losses, which DDP and FSDP average over the ranks. A step divides their sum by
 the sum of the weights.
 
-With averaged gradients the replicas must stay equal in what a pass changes besides: the buffers, and the learning rate
-that the script sets. Both travel as the step's tallies. That also tells a joiner the rate of each step that it follows
-before its own script runs. The counts of ``GradientUse`` travel with them.
+With averaged gradients the replicas must stay equal in what a pass changes besides: the statistics of norm layers, and
+the learning rate that the script sets. Both travel as the step's tallies. That also tells a joiner the rate of each
+step that it follows before its own script runs. The counts of ``GradientUse`` travel with them.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -22,11 +22,19 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from elastic_train.config import ConfigError
 from elastic_train.data.own_dataset import seed_generators
 from elastic_train.diloco.gradients.hooks import Clipping, PassResult
+from elastic_train.diloco.gradients.shares import MicroBatch
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.replica.gradient_use import GradientUse
 from elastic_train.replica.script.data import ScriptData
+from elastic_train.replica.script.gradients import EarlierGradients
 from elastic_train.replica.script.model import SharedModel
-from elastic_train.replica.script.optimizers import ScriptOptimizers, as_tallies, mean_settings
+from elastic_train.replica.script.optimizers import (
+    ScriptOptimizers,
+    as_tallies,
+    averages_each_pass,
+    mean_settings,
+    parameters_outside,
+)
 from elastic_train.replica.steps import StepResult
 from elastic_train.tensors.shards import reshard
 
@@ -57,17 +65,14 @@ class ScriptStep:
         Args:
             group: of the replica's ranks; None for a process that trains alone.
         """
-        self.model = SharedModel(model)
-        self.optimizers = ScriptOptimizers(optimizers, self.model)
         self.passes, self.divisible_rows = data.passes, data.divisible_rows
         self._ranks = group.ranks if group else 1
-        self.changes_finished_gradients = False
+        outside = parameters_outside(model, optimizers, self._ranks)
+        self.model = SharedModel(model, outside, passes=self.passes, as_release_0_4=as_release_0_4)
+        self.optimizers = ScriptOptimizers(optimizers, self.model)
+        self._ddp = [each for each in model.modules() if isinstance(each, nn.parallel.DistributedDataParallel)]
+        self.changes_finished_gradients = any(map(averages_each_pass, self._ddp))
         """Whether DDP averages a gradient after autograd has reported it as finished."""
-        for module in model.modules():
-            if isinstance(module, nn.parallel.DistributedDataParallel):
-                # On one rank it would only copy all gradients twice. With a static graph it cannot leave that out.
-                module.require_backward_grad_sync = self._ranks > 1 or module.static_graph
-                self.changes_finished_gradients |= module.require_backward_grad_sync
         self.clipping = Clipping(clip or math.inf, self._ranks)
         self.on_step: Callable[[float, float], None] = lambda loss, grad_norm: None
         """Gets the loss and the gradient norm of each step for which ``is_logged`` holds."""
@@ -81,10 +86,12 @@ class ScriptStep:
         self._trained = self._describe_trained()
         if not self._parameters:
             raise ConfigError("the model has no parameter with requires_grad = True, so there is nothing to train")
+        self.gradients = EarlierGradients(self._parameters)
+        holders = list(_with_optimizer(state.values()))
         self._schedules = [
-            each for each in state.values() if isinstance(each, LRScheduler) and not isinstance(each, ReduceLROnPlateau)
+            each for each in holders if isinstance(each, LRScheduler) and not isinstance(each, ReduceLROnPlateau)
         ]
-        if not any(hasattr(each, "optimizer") for each in state.values()) and self.optimizers.has_schedule:
+        if not holders and self.optimizers.has_schedule:
             raise ConfigError(
                 "the optimizer has a schedule that join has not got, so a restarted replica would begin it anew: pass "
                 'state={"schedule": schedule}'
@@ -100,19 +107,32 @@ class ScriptStep:
         self._use = GradientUse([] if as_release_0_4 else self._parameters)
         self._counts = [0] * (1 + 2 * len(self.optimizers.settings()))
         """The passes since the last ``take_tallies``, and the sum of their settings."""
-        self._changes: Any = self.model.buffer_changes()
-        self._no_changes = self._changes
+        self._statistics: torch.Tensor | None = None
+        """The sum of what those passes have left of them."""
+        self._slot: int | None = None
+        """Of the running pass."""
         self._own_settings: list[float] | None = None
         """Of this replica's last pass in the running step."""
 
     # -- for the script
 
-    def begin_pass(self, step: int) -> None:
-        """Prepare the model and the schedules for a pass of that step."""
-        self.model.write_buffers()
+    def begin_pass(self, step: int, micro_batch: MicroBatch | None) -> None:
+        """Prepare the model and the schedules for a pass of that step. Without a micro-batch, it will be discarded."""
+        model, self._slot = self.model, None if micro_batch is None else micro_batch.slot
+        if micro_batch is None:
+            model.write_buffers()
+        elif not self._is_alone:
+            model.statistics.write()
+            model.other_buffers.begin_pass(micro_batch)
+            # All ranks have the same buffers. Each then changes its own in turn, as under DDP's no_sync.
+            for module in self._ddp:
+                module.require_forward_param_sync = False
+        elif micro_batch.number == 0:
+            model.statistics.write()
+            model.other_buffers.begin_passes(None)
         # Ever more rarely, as it waits for the device.
         if step.bit_count() == 1:
-            self.model.check_frozen()
+            model.check_constants()
         # With DiLoCo a replica that is slow or has just joined skips steps. Its schedule must not stay behind for that.
         if 0 < self._steps_told < step - 1:
             for schedule in [each for each in self._schedules if each.last_epoch == self._steps_told]:
@@ -138,23 +158,29 @@ class ScriptStep:
         may_clip = self._may_clip_batches or (self._is_alone and self.passes == weight == 1)
         if self.optimizers.clipping_mistake and not may_clip:
             raise ConfigError(self.optimizers.clipping_mistake)
-        if self._is_alone:
-            self.model.read_buffers()
-        else:
+        self.gradients.add_back(may_be_replaced=self.changes_finished_gradients)
+        if not self._is_alone:
             self._own_settings = self.optimizers.settings()
             self._use.count_pass()
             self._counts = [sum(pair) for pair in zip(self._counts, [1, *as_tallies(self._own_settings)], strict=True)]
-            if (changes := self.model.buffer_changes()) is not None:
-                self._changes = changes + self._changes
+            self.model.other_buffers.check(is_thorough=False)
+            if self.model.statistics:
+                tally = self.model.statistics.tally(is_of_first_slot=self._slot == 0)
+                self._statistics = tally if self._statistics is None else tally + self._statistics
         return PassResult(loss.detach().float().reshape(()) / self._ranks, weight)
 
     def after_step(self) -> None:
         """Take what the script has done to the buffers since the optimizer has stepped."""
-        self.model.read_buffers() if self._was_alone else self.model.keep_buffers()
+        if self._was_alone:
+            self._share_buffers()
+        else:
+            self.model.statistics.keep()
+            self.model.other_buffers.keep()
 
     def discard_pass(self) -> None:
         """Undo a pass that belongs to no step."""
-        self._drop_gradients()
+        self.gradients.drop()
+        self.model.other_buffers.wake()
         self.model.write_buffers()
 
     def tell_step(self, step: int) -> bool:
@@ -162,24 +188,39 @@ class ScriptStep:
         is_new, self._steps_told = step > self._steps_told, max(step, self._steps_told)
         return is_new
 
+    def live_objects(self) -> dict[str, Any]:
+        """Return what the run carries itself, by name. The script may have the same in its state."""
+        optimizers = {f"optimizer {number}": each for number, each in enumerate(self.optimizers)}
+        parameters = dict(self.model.named_parameters())
+        return optimizers | parameters | self.model.live_buffers() | self.optimizers.state_dict()
+
     def state_dict(self) -> dict[str, Any]:
+        model, buffers = self.model, self.model.other_buffers.state_dict()
         return {
             **self.data.state_dict(),
             "steps_told": self._steps_told,
-            "settings": self.optimizers.settings(),
-            "buffers": {name: getattr(*place) for name, place in self.model.own_buffers.items()},
-            "after_step": self.model.after_step,
+            "groups": self.optimizers.export_groups(),
+            "buffers": model.statistics.counts() | buffers["buffers"],
+            "watched": buffers["watched"],
+            "after_step": model.statistics.after_step,
+            "extra": {name: module.get_extra_state() for name, module in model.extra_states.items()},
         }
 
     @torch.no_grad()
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        model = self.model
         self.data.load_state_dict(state)
-        self._steps_told, self.model.after_step = state["steps_told"], state["after_step"]
+        self._steps_told, model.statistics.after_step = state["steps_told"], state["after_step"]
         # A peer or a checkpoint may have brought other values.
-        self.model.forget_frozen()
-        self.optimizers.load_settings(state["settings"])
-        for name, (module, key) in self.model.own_buffers.items():
-            setattr(module, key, state["buffers"][name])
+        model.forget_frozen()
+        if "groups" in state:
+            self.optimizers.load_groups(state["groups"])
+        else:
+            self.optimizers.load_settings_of_release_0_4(state["settings"])
+        model.statistics.load_counts(state["buffers"])
+        model.other_buffers.load_state_dict(state)
+        for name, extra in state.get("extra", {}).items():
+            model.extra_states[name].set_extra_state(extra)
 
     # -- for the training loop
 
@@ -188,7 +229,7 @@ class ScriptStep:
 
     def begin_step(self, by_pass: Sequence[Sequence[Batch]]) -> torch.Tensor:
         self._is_alone = True
-        self._drop_gradients()
+        self.gradients.drop()
         return torch.tensor(self._ranks)
 
     @torch.no_grad()
@@ -205,8 +246,10 @@ class ScriptStep:
             norm = norm.full_tensor() if isinstance(norm, DTensor) else norm
             if math.isfinite(self.clipping.max_norm):
                 nn.utils.clip_grads_with_norm_(self._parameters, self.clipping.max_norm, norm)
+        # An engine may sync inside the optimizer's step.
+        self._share_buffers()
         self._step_optimizers()
-        self._drop_gradients()
+        self.gradients.drop()
         loss = torch.stack([result.loss for result in results if result.loss is not None]).sum() * factor * self._ranks
         if not is_logged or norm is None:
             return StepResult(loss)
@@ -217,21 +260,27 @@ class ScriptStep:
         return self._ranks
 
     def take_tallies(self) -> torch.Tensor:
-        tallies, changes = torch.tensor([*self._counts, *self._use.take_counts()]), self._changes
-        self._counts, self._changes = [0] * len(self._counts), self._no_changes
-        return tallies if changes is None else torch.cat([tallies.to(changes.device, non_blocking=True), changes])
+        counts, statistics = [*self._counts, *self._use.take_counts()], self._statistics
+        self._counts, self._statistics = [0] * len(self._counts), None
+        if not self.model.statistics:
+            return torch.tensor(counts)
+        if statistics is None:
+            statistics = torch.zeros(len(self.model.statistics), dtype=torch.float64, device=self.model.device)
+        tallies = torch.tensor(counts, dtype=torch.float64)
+        return torch.cat([tallies.to(statistics.device, non_blocking=True), statistics])
 
     def optimize(self, step: int, tallies: torch.Tensor, *, moves_buffers: bool) -> None:
-        counts = tallies[: len(self._counts) + len(self._use)].tolist()
+        self.gradients.forget()
+        counts = tallies[: len(self._counts) + len(self._use)].long().tolist()
         passes, *halves = counts[: len(self._counts)]
         self._use.drop_unused(counts[len(self._counts) :])
         settings, own = mean_settings(halves, passes), self.optimizers.settings()
         if self._own_settings not in (None, settings):
             self.note(_OTHER_RATES)
         self._own_settings, self._was_alone = None, False
-        if moves_buffers:
-            self.model.move_buffers(tallies[len(counts) :], passes)
-            self.model.write_buffers()
+        if moves_buffers and self.model.statistics:
+            self.model.statistics.move(tallies[len(counts) :], passes)
+            self.model.statistics.write()
         # An optimizer may draw numbers, as to round, and all replicas must get the same.
         seed_generators("optimizer", step)
         self.optimizers.load_settings(settings)
@@ -252,9 +301,24 @@ class ScriptStep:
             self._has_stepped = True
             self.optimizers.check_moments()
 
-    def _drop_gradients(self) -> None:
-        for parameter in self._parameters:
-            parameter.grad = None
+    def _share_buffers(self) -> None:
+        self.model.statistics.read()
+        self.model.other_buffers.share()
+
+
+def _with_optimizer(values: Iterable[Any], depth: int = 3) -> Iterator[Any]:
+    """Yield the schedules among the values, also those in lists and dicts, or in the attributes of a wrapper."""
+    for value in values:
+        if isinstance(value, Mapping | list | tuple):
+            inner: Iterable[Any] = value.values() if isinstance(value, Mapping) else value
+        elif isinstance(value, nn.Module | torch.optim.Optimizer) or not hasattr(value, "state_dict"):
+            continue
+        elif hasattr(value, "optimizer"):
+            yield value
+            continue
+        else:
+            inner = getattr(value, "__dict__", {}).values()
+        yield from _with_optimizer(inner, depth - 1) if depth else ()
 
 
 def run_evaluation(model: nn.Module, evaluate: Callable[[], Any]) -> float:

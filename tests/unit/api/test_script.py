@@ -27,7 +27,7 @@ def test_alone_a_script_trains_as_a_plain_loop(tmp_path, monkeypatch, accumulate
     saved, expected = torch.load(tmp_path / "out.pt"), own_loop.plain_loop(40, accumulate * own_loop.BATCH)
     if accumulate > 1:
         # Each pass moves these.
-        expected |= {name: saved["tensors"][name] for name in ("seen", "calls")}
+        expected["calls"] = saved["tensors"]["calls"]
     torch.testing.assert_close(saved["tensors"], expected, atol=2e-5, rtol=0)
     assert (saved["steps"], saved["epoch"]) == (40, 40 * accumulate * own_loop.BATCH // own_loop.SAMPLES)
 
@@ -41,7 +41,6 @@ def test_under_torchrun_it_does_so_too_and_imports_no_torchtitan(tmp_path):
 
     saved, expected = torch.load(tmp_path / "out.pt"), own_loop.plain_loop(20, 2 * own_loop.BATCH)
     # Each rank has its own.
-    expected["seen"] = saved["tensors"]["seen"]
     torch.testing.assert_close(saved["tensors"], expected, atol=2e-5, rtol=0)
     assert not saved["torchtitan"]
 
@@ -184,7 +183,8 @@ MISTAKES = {
         train(run, model),
     ),
     "2 parameters that the model lacks": lambda run, model, optimizer: (
-        optimizer.add_param_group({"params": nn.Linear(1, 1).parameters()}),
+        norm := nn.BatchNorm1d(1),
+        optimizer.add_param_group({"params": norm.parameters()}),
         train(run, model),
     ),
 }

@@ -1,0 +1,87 @@
+"""Keeps the gradients of a step's earlier passes away from the script while it runs the next.
+
+A script may be written for one batch in a step, and gets several when a replica is missing. If it drops, scales or
+reads ``.grad``, it must meet only that of its last batch. And CUDA graphs reuse the memory of a pass's gradients in the
+next pass, so those are copied in any case.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import nn
+
+from elastic_train.config import ConfigError
+from elastic_train.tensors.shards import local
+
+
+class EarlierGradients:
+    """Call ``set_aside`` before a further pass of a step, and ``add_back`` after it."""
+
+    def __init__(self, parameters: Sequence[nn.Parameter]) -> None:
+        self._parameters = parameters
+        self.stay_in_place = False
+        """Whether passes add to them directly. An exchange beside the backward pass needs that."""
+        self._has_room: bool | None = None
+        self._held: list[torch.Tensor | None] = []
+        self._copies: dict[int, torch.Tensor] = {}
+        """By the parameter's index: the gradients of this step that lie in memory of our own."""
+
+    @torch.no_grad()
+    def set_aside(self) -> None:
+        if self._held or all(parameter.grad is None for parameter in self._parameters):
+            return
+        if self._has_room is None:
+            self._has_room = _has_room_for_second(self._parameters)
+            self.stay_in_place |= not self._has_room
+        for index, parameter in enumerate(self._parameters):
+            gradient = parameter.grad
+            if gradient is not None and gradient is not self._copies.get(index):
+                gradient = self._copies[index] = gradient.clone()
+            self._held.append(gradient)
+            parameter.grad = gradient if self.stay_in_place else None
+
+    @torch.no_grad()
+    def add_back(self, *, may_be_replaced: bool) -> None:
+        """
+        Args:
+            may_be_replaced: whether DDP may put views of its buckets in the place of the gradients.
+
+        Raises:
+            ConfigError: the script has dropped gradients that had to stay in place.
+        """
+        held, self._held = self._held, []
+        pairs = [(each, earlier) for each, earlier in zip(self._parameters, held, strict=False) if earlier is not None]
+        if self.stay_in_place:
+            if any(each.grad is None or not (may_be_replaced or each.grad is earlier) for each, earlier in pairs):
+                raise ConfigError(
+                    "the script drops or replaces .grad, which has the earlier batches of the step too: remove those "
+                    "lines, and change gradients in a hook of optimizer.register_step_pre_hook"
+                )
+            return
+        if used := [(earlier, each.grad) for each, earlier in pairs if each.grad is not None]:
+            torch._foreach_add_([earlier for earlier, _ in used], [gradient for _, gradient in used])
+        for parameter, earlier in pairs:
+            parameter.grad = earlier
+
+    def drop(self) -> None:
+        """Drop all gradients."""
+        self._held = []
+        self.forget()
+        for parameter in self._parameters:
+            parameter.grad = None
+
+    def forget(self) -> None:
+        """Free the copies, once the step has ended."""
+        self._copies = {}
+
+
+def _has_room_for_second(parameters: Sequence[nn.Parameter]) -> bool:
+    """Return whether the device has ample memory for a second set of gradients, beyond what a pass has needed."""
+    shards = [local(parameter.detach()) for parameter in parameters]
+    if (device := shards[0].device).type != "cuda":
+        return True
+    unused = torch.cuda.memory_reserved(device) - torch.cuda.max_memory_allocated(device)
+    # An optimizer may not have made its two moments yet.
+    return torch.cuda.mem_get_info(device)[0] + unused > 4 * sum(shard.nbytes for shard in shards)

@@ -1,0 +1,247 @@
+"""Several ``ScriptStep`` in one process play the replicas of a run."""
+
+import copy
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch import nn
+
+from elastic_train.config import ConfigError
+from elastic_train.diloco.gradients.model_state import WHOLE, ModelState
+from elastic_train.diloco.gradients.shares import MicroBatch
+from elastic_train.replica.script.state import ScriptState
+from elastic_train.replica.script.step import ScriptStep
+from tests.support import buffer_zoo
+
+
+class Replica:
+    def __init__(self, model, optimizer, passes=1, state=None, **options):
+        self.model, self.optimizer = model, optimizer
+        data = SimpleNamespace(passes=passes, divisible_rows=1, state_dict=dict, load_state_dict=lambda _: None)
+        self.parts = parts = ScriptStep(model, [optimizer], state or {}, data=data, clip=None, group=None, **options)
+        other = ScriptState({"run": parts}, parts.model.device, entries=state, shared=parts.live_objects)
+        self.state = ModelState([parts.model], [optimizer], other=other)
+
+    def backward(self, batch):
+        (loss := self.model(batch).mean()).backward()
+        return loss
+
+    def train(self, step, batches, slots):
+        for slot in slots:
+            for number, batch in enumerate(batches[slot]):
+                self.parts.gradients.set_aside()
+                self.parts.begin_pass(step, MicroBatch(slot, number))
+                self.parts.end_pass(self.backward(batch), 1)
+
+    def heal_from(self, donor):
+        self.state.load(WHOLE, copy.deepcopy(donor.state.tensors()))
+        self.state.other.load(donor.state.other.export())
+
+
+def make_step(step, batches, slots_of, after_step=id):
+    """Do what the engine does with the batches of each slot. Return how many bytes of buffers travel."""
+    packed = None
+    for replica, slots in slots_of.items():
+        replica.train(step, batches, slots)
+        if replica.state.leading is not None:
+            changes = replica.state.leading.changes(0 if 0 in slots else None)
+            packed = changes.packed if 0 in slots else packed
+    tallies = sum(replica.parts.take_tallies() for replica in slots_of)
+    for same in zip(*(replica.state.parameters for replica in slots_of), strict=True):
+        total = sum((each.grad for each in same if each.grad is not None), torch.zeros_like(same[0]))
+        for each in same:
+            each.grad = total / sum(map(len, batches))
+    for replica in slots_of:
+        replica.state.take_buffers(packed)
+        replica.parts.optimize(step, tallies, moves_buffers=True)
+        replica.state.drop_gradients()
+        after_step(replica.model)
+        replica.parts.after_step()
+    return 0 if packed is None else len(packed)
+
+
+def test_buffers_of_every_use_end_as_under_ddp_whoever_trains_a_slot():
+    steps = torch.randn(6, 2, 2, 5, buffer_zoo.WIDTH)
+    given = steps.clone()
+    one, two, joiner = (Replica(*buffer_zoo.build(), passes=2) for _ in range(3))
+    queue = joiner.model.queue
+    deals = [{one: [0], two: [1]}, {one: [], two: [1, 0]}, {two: [0, 1]}, {joiner: [0], two: [1]}]
+    for step, (batches, slots_of) in enumerate(zip(steps, [*deals, {joiner: [1], two: [0]}, deals[3]], strict=True), 1):
+        if step == 4:
+            joiner.parts.begin_pass(step, None)
+            joiner.backward(torch.randn(5, buffer_zoo.WIDTH))
+            joiner.parts.discard_pass()
+            joiner.heal_from(two)
+        make_step(step, batches, slots_of, buffer_zoo.after_step)
+
+    torch.testing.assert_close(buffer_zoo.results_of(joiner.model), buffer_zoo.plain_loop(given))
+    torch.testing.assert_close(buffer_zoo.results_of(joiner.model), buffer_zoo.results_of(two.model), rtol=0, atol=0)
+    assert joiner.state.hash() == two.state.hash()
+    assert joiner.model.queue is queue
+    assert joiner.model.calls is joiner.model.other.calls
+    # The buffer `last` is a view of a batch.
+    assert torch.equal(steps, given)
+
+
+def with_sgd(model, **options):
+    return Replica(model, torch.optim.SGD(model.parameters(), 0.0), **options)
+
+
+@pytest.mark.parametrize("size", [1e-10, 1.0, 1e15])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+def test_statistics_of_any_size_take_the_mean(size, dtype):
+    replicas = [with_sgd(nn.BatchNorm1d(2, momentum=1.0, dtype=dtype)) for _ in range(2)]
+    batches = size * torch.randn(2, 1, 8, 2, dtype=dtype)
+
+    make_step(1, batches, {replica: [slot] for slot, replica in enumerate(replicas)})
+
+    torch.testing.assert_close(replicas[1].model.running_var, batches.var(2).mean((0, 1)), rtol=1e-5, atol=0)
+
+
+def test_without_momentum_all_batches_count_alike():
+    replica, steps = with_sgd(nn.BatchNorm1d(2, momentum=None), passes=3), torch.randn(4, 2, 3, 8, 2)
+
+    for step, batches in enumerate(steps, 1):
+        make_step(step, batches, {replica: [0, 1]})
+
+    torch.testing.assert_close(replica.model.running_mean, steps.mean((0, 1, 2, 3)))
+    assert replica.model.num_batches_tracked == 12
+
+
+def test_a_run_of_release_0_4_keeps_the_mean_of_all_floats():
+    model = nn.Linear(1, 1)
+    model.register_buffer("last", torch.zeros(1))
+    model.register_forward_pre_hook(lambda module, inputs: module.last.copy_(inputs[0]))
+
+    make_step(1, torch.tensor([[[1e12]], [[3e12]]]), {with_sgd(model, as_release_0_4=True): [0, 1]})
+
+    assert model.last.item() == pytest.approx(2e12)
+
+
+def test_a_large_constant_is_neither_sent_nor_compared_and_a_hidden_change_is_named(monkeypatch):
+    model, batches = nn.Linear(1, 1), torch.ones(1, 1, 1)
+    model.register_buffer("table", torch.randn(1 << 20))
+    replica, equal, compared = with_sgd(model), torch.equal, []
+    assert not sum(make_step(step, batches, {replica: [0]}) for step in range(1, 10))
+    monkeypatch.setattr(torch, "equal", lambda *pair: compared.append(1) or equal(*pair))
+
+    assert not sum(make_step(step, batches, {replica: [0]}) for step in range(10, 16))
+    assert not compared
+    model.table.data[77] = 0
+    with pytest.raises(ConfigError, match=r"the large buffer table through \.data"):
+        [make_step(step, batches, {replica: [0]}) for step in range(16, 20)]
+
+
+def test_a_cache_that_grows_stays_each_replica_s_own():
+    def grow(module, inputs):
+        module.cache = torch.arange(len(inputs[0]))
+
+    replicas = [with_sgd(nn.Linear(1, 1)) for _ in range(2)]
+    for at, replica in enumerate(replicas):
+        replica.model.register_buffer("cache", torch.arange(1), persistent=False)
+        replica.model.register_forward_pre_hook(grow)
+        replicas[at] = with_sgd(replica.model)
+
+    make_step(1, [[torch.ones(2, 1)], [torch.ones(5, 1)]], {replica: [slot] for slot, replica in enumerate(replicas)})
+
+    assert [len(replica.model.cache) for replica in replicas] == [2, 5]
+
+
+def test_a_script_that_drops_and_scales_gradients_meets_only_those_of_its_batch():
+    class Scaling(Replica):
+        def backward(self, batch):
+            self.model.weight.grad = None
+            loss = super().backward(batch)
+            self.model.weight.grad.data.mul_(0.5)
+            return loss
+
+    model = nn.Linear(1, 1, bias=False)
+    replica, before = Scaling(model, torch.optim.SGD(model.parameters(), 1.0)), model.weight.item()
+
+    make_step(1, torch.tensor([[[2.0]], [[6.0]]]), {replica: [0, 1]})
+
+    assert before - model.weight.item() == pytest.approx(2.0)
+    replica.parts.gradients.stay_in_place = True
+    with pytest.raises(ConfigError, match=r"drops or replaces \.grad"):
+        make_step(2, torch.ones(2, 1, 1), {replica: [0, 1]})
+
+
+OPTIMIZERS = {
+    name: getattr(torch.optim, name)
+    for name in [
+        "Adadelta",
+        "Adafactor",
+        "Adagrad",
+        "Adam",
+        "Adamax",
+        "ASGD",
+        "Muon",
+        "NAdam",
+        "RAdam",
+        "RMSprop",
+        "Rprop",
+    ]
+} | {
+    "dampened": lambda parameters: torch.optim.SGD(parameters, 0.1, 0.9, dampening=0.5),
+    "tensor rate": lambda parameters: torch.optim.AdamW(parameters, torch.tensor(0.1), amsgrad=True),
+}
+
+
+@pytest.mark.parametrize("name", OPTIMIZERS)
+def test_a_joiner_follows_every_setting_and_goes_on_bit_for_bit(name):
+    def script():
+        torch.manual_seed(0)
+        model = nn.Linear(3, 2, bias=False)
+        optimizer = OPTIMIZERS[name](model.parameters())
+        average, schedules = torch.optim.swa_utils.AveragedModel(model), [torch.optim.swa_utils.SWALR(optimizer, 0.01)]
+        state = {"average": average, "schedules": schedules, "model": model, "optimizer": optimizer}
+        return Replica(model, optimizer, state=state), state
+
+    def change(state):
+        state["average"].update_parameters(state["model"])
+        state["schedules"][0].step()
+        group = state["optimizer"].param_groups[0]
+        group["maximize"] = not group.get("maximize")
+        for key in {"eps", "dampening", "lambd"} & {key for key, value in group.items() if isinstance(value, float)}:
+            group[key] *= 1.5
+
+    states = dict([script(), script()])
+    donor, joiner = states
+    by_model = {replica.model: state for replica, state in states.items()}
+    for step, batches in enumerate(torch.randn(6, 1, 1, 4, 3), 1):
+        if step == 3:
+            joiner.state.load(WHOLE, copy.deepcopy(donor.state.tensors()))
+        if step == 5:
+            joiner.state.other.load(donor.state.other.export())
+        slots_of = {donor: [0]} if step < 3 else {donor: [0], joiner: []} if step < 5 else {donor: [], joiner: [0]}
+        make_step(
+            step,
+            batches,
+            slots_of,
+            lambda model, step=step: (model is donor.model or step > 4) and change(by_model[model]),
+        )
+
+    assert joiner.state.hash() == donor.state.hash()
+    assert torch.equal(*(state["average"].module.weight for state in states.values()))
+
+
+def test_a_temperature_outside_the_model_is_trained_and_healed():
+    def script():
+        model, temperature = nn.Linear(1, 1), torch.ones((), requires_grad=True)
+        model.register_forward_hook(lambda module, inputs, output: output * temperature)
+        return Replica(model, torch.optim.Adam([*model.parameters(), temperature], 0.1)), temperature
+
+    (donor, trained), (joiner, healed) = script(), script()
+    make_step(1, torch.ones(1, 1, 1), {donor: [0]})
+
+    joiner.heal_from(donor)
+
+    assert healed.item() == trained.item() != 1
+
+
+def test_lbfgs_is_refused():
+    model = nn.Linear(1, 1)
+
+    with pytest.raises(ConfigError, match="LBFGS"):
+        Replica(model, torch.optim.LBFGS(model.parameters()))
