@@ -106,6 +106,8 @@ def main(out):
             loss = model(batch).sum()
             loss.backward()
             run.step(loss)
+            if run.step_number == 5 and run.is_first and not (out / "terminated").exists():
+                os.kill(os.getpid(), signal.SIGTERM)
     return leave_work(out)
 
 

@@ -10,7 +10,9 @@ import stat
 import sys
 import threading
 from contextlib import suppress
-from types import FunctionType, ModuleType
+from types import BuiltinFunctionType, FunctionType, ModuleType
+
+_DEFINITIONS = (ModuleType, type, FunctionType, BuiltinFunctionType)
 
 
 class _OfMonarch:
@@ -38,7 +40,7 @@ def do_exit_work() -> None:
     variables = vars(sys.modules["__main__"])
     # A destructor may still use modules, classes, functions, and the variables that were set before its object.
     for name in reversed(list(variables)):
-        if not (name.startswith("__") or issubclass(type(variables[name]), ModuleType | type | FunctionType)):
+        if not (name.startswith("__") or issubclass(type(variables[name]), _DEFINITIONS)):
             variables[name] = None
     gc.collect()
     _close_files()

@@ -169,12 +169,20 @@ def test_a_rank_that_runs_no_python_hangs(incarnation: Incarnation) -> None:
     assert silence_s >= 0.05
 
 
-def hang_of(incarnation, monkeypatch, phase, stuck_s, silent_s, *, stopped=None, idle=None, has_accelerator=True):
-    """The failure that is found at once, if ranks 2 and 3 have been stuck and silent for so long; else None."""
+def hang_of(
+    incarnation, monkeypatch, phase, stuck_s, silent_s, *, stopped=None, idle=None, has_accelerator=True, compiled=None
+):
+    """The failure that is found at once, if ranks 2 and 3 have been stuck and silent for so long; else None.
+
+    ``compiled`` says whether rank 3 compiles, and for how long that has been so.
+    """
     for rank, stuck, silent in zip(incarnation.ranks, stuck_s, silent_s, strict=True):
         heartbeat = Heartbeat(incarnation.heartbeat_file(rank), has_accelerator=has_accelerator)
         heartbeat.record_progress(Phase.IDLE if rank == idle else phase, 7)
         heartbeat._progress_at -= stuck
+        if compiled and rank == 3:
+            heartbeat.record_compiling(compiled[0])
+            heartbeat._compiled_at -= compiled[1]
         sample = heartbeat._pack_sample(time.clock_gettime(time.CLOCK_BOOTTIME) - silent)
         heartbeat.close()
         incarnation.heartbeat_file(rank).write_bytes(sample)
@@ -201,6 +209,15 @@ def test_a_rank_may_hold_the_gil_on_a_gpu_while_its_neighbour_compiles(incarnati
 
     assert scene() is None
     assert scene(has_accelerator=False).rank == 2
+
+
+def test_the_first_steps_timeouts_hold_for_all_ranks_while_one_compiles(incarnation, monkeypatch):
+    scene = partial(hang_of, incarnation, monkeypatch, Phase.STEP, (900, 900), has_accelerator=False)
+
+    assert scene((0, 40), compiled=(True, 500)) is None
+    assert "compiling" in scene((0, 0), compiled=(True, 700)).error
+    assert scene((0, 0), compiled=(False, 50)) is None
+    assert "compiling" not in scene((0, 0), compiled=(False, 100)).error
 
 
 def test_silence_is_a_hang_on_a_gpu_too_where_no_compiled_kernel_runs(incarnation, monkeypatch):

@@ -10,6 +10,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import psutil
@@ -164,6 +165,32 @@ def test_a_proxy_exits_with_the_status_of_its_rank(start: Start, rank: str, code
     _, errors = process.communicate(timeout=GONE_S)
     assert process.returncode == code, errors
     assert words in errors
+
+
+CHILDREN = """
+import signal, subprocess
+options = [{}, {"process_group": 0}, {"start_new_session": True}]
+children = [subprocess.Popen(["sleep", "600"], **each).pid for each in options]
+print(*children, subprocess.check_output("sleep 600 >/dev/null & echo $!", shell=True, text=True), end="", flush=True)
+signal.pause()
+"""
+
+
+@pytest.mark.parametrize("victim", ["rank", "parent"])
+def test_what_a_rank_has_started_in_its_session_ends_with_it(start: Start, victim: str) -> None:
+    process = start(CHILDREN)
+    rank = begun(process)
+    child, in_own_group, detached, orphan = (psutil.Process(int(pid)) for pid in process.stdout.readline().split())
+    try:
+        ended = exits(child, orphan, *([in_own_group] if victim == "rank" else []))
+        (rank if victim == "rank" else rank.parent()).kill()
+        assert ended()
+        assert process.wait(GONE_S) == -signal.SIGKILL
+        assert detached.status() != psutil.STATUS_ZOMBIE
+    finally:
+        for each in (child, in_own_group, detached, orphan):
+            with suppress(psutil.NoSuchProcess):
+                each.kill()
 
 
 def test_a_rank_gets_the_signals_of_its_proxy(start: Start) -> None:
