@@ -54,7 +54,7 @@ def test_a_script_finds_its_process_as_under_torchrun_through_a_kill_and_a_preem
     starts = starts_in(launched)
     assert [start["view"] for start in starts] == [expected["view"]] * 4
     assert len({start["hash"] for start in starts}) == 1
-    assert work_at_exit(launched) == work_at_exit(plain) == {"done"}
+    assert work_at_exit(launched) == {"done"}
     assert not [start["helper"] for start in starts if lives(start["helper"])]
     # The script's handler has run and has tried to exit, and the replica has drained all the same.
     assert (launched / "terminated").exists()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
+from datetime import timedelta
 from typing import Any
 
 import torch.distributed as dist
@@ -28,8 +29,9 @@ def report_compiling(heartbeat: Heartbeat, incarnation: Incarnation) -> None:
     pid, clear = os.getpid(), handler.clear
     store = None
     if not incarnation.is_single_host:
-        store = dist.TCPStore(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]), wait_for_workers=False)
-        runtime.Thread(target=follow_other_hosts, args=(heartbeat, store), name="compilations", daemon=True).start()
+        host, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
+        store = dist.TCPStore(host, port, wait_for_workers=False, timeout=timedelta(seconds=runtime.LONGEST_PAUSE_S))
+        runtime.Thread(target=_follow_other_hosts, args=(heartbeat, store), name="compilations", daemon=True).start()
 
     def record(is_compiling: bool) -> None:
         # A fork shares the heartbeat's memory and the store's connection.
@@ -51,7 +53,7 @@ def report_compiling(heartbeat: Heartbeat, incarnation: Incarnation) -> None:
     handler.clear = clear_others
 
 
-def follow_other_hosts(heartbeat: Heartbeat, store: dist.Store) -> None:
+def _follow_other_hosts(heartbeat: Heartbeat, store: dist.Store) -> None:
     """Record in the heartbeat whether any rank of the replica compiles, until the store's rank has ended."""
     known = (0, 0)
     with suppress(RuntimeError):

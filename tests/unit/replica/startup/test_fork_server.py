@@ -167,6 +167,12 @@ def test_a_proxy_exits_with_the_status_of_its_rank(start: Start, rank: str, code
     assert words in errors
 
 
+def test_a_rank_without_a_server_takes_the_hash_seed_that_came_after_its_interpreter_began(start: Start) -> None:
+    seeded = subprocess.check_output([sys.executable, "-c", "print(hash('a'))"], env={"PYTHONHASHSEED": "5"}, text=True)
+    process = start("print(hash('a'))", "import os; os.environ['PYTHONHASHSEED'] = '5'; ", env={SERVER_VARIABLE: ""})
+    assert process.communicate(timeout=GONE_S)[0].splitlines()[-1] == seeded.strip()
+
+
 CHILDREN = """
 import signal, subprocess
 options = [{}, {"process_group": 0}, {"start_new_session": True}]
