@@ -513,7 +513,7 @@ class ScriptRun:
             if self._thread is not None and self._trainer is not None:
                 self._trainer.report_problem()
                 self._thread.pause()
-            self._parts.model.write_buffers()
+            self._parts.end()
         if self._alone is not None and self._evaluate is not None:
             run_evaluation(self._model, self._evaluate)
         # A later stage may begin with new layers, which must be the same in all replicas and after each restart.

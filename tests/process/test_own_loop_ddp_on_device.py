@@ -33,7 +33,4 @@ def test_ddp_of_two_ranks_survives_a_kill_on_accelerators(launch, simulated, tmp
     assert not named(run, "fenced", "run_split")
     saved = torch.load(tmp_path / "out.pt")["tensors"]
     expected = own_loop.plain_loop(STEPS, REPLICAS * RANKS * own_loop.BATCH)
-    # A pass changes these by its own batch, and the plain loop has one batch for the whole step.
-    for name in ("calls",):
-        del saved[name], expected[name]
     torch.testing.assert_close(saved, expected, atol=2e-5, rtol=0)

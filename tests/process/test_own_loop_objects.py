@@ -1,9 +1,12 @@
 """A script's buffers, gradients and state through a kill and a resume, against a plain loop."""
 
 import signal
+import subprocess
+import sys
 
 import pytest
 import torch
+from safetensors.torch import load_file
 
 from elastic_train.data.own_dataset import indices_at
 from tests.support import buffer_zoo
@@ -37,3 +40,9 @@ def test_buffers_end_as_under_ddp_through_a_kill_and_a_resume(launch, tmp_path, 
     for rank in range(ranks):
         steps = {"steps": torch.tensor([STEPS * (1.0 + rank)])}
         torch.testing.assert_close(torch.load(tmp_path / f"{rank}.pt"), expected | steps, atol=1e-4, rtol=1e-4)
+    export = ["export", str(resumed.run_dir), "--out", str(tmp_path / "export")]
+    subprocess.run([sys.executable, "-m", "elastic_train", *export], check=True, timeout=END_S)
+    exported, saved = load_file(tmp_path / "export/model.safetensors"), torch.load(tmp_path / "0.pt")
+    for name in ("pointer", "history", "temperature", "norm.num_batches_tracked"):
+        assert torch.equal(exported[name], saved[name])
+    assert "calls" not in exported

@@ -2,6 +2,8 @@
 
 A bucket starts as soon as the pass has finished its gradients. The sum goes into memory of its own, so a failed attempt
 leaves the rank's gradients as they are, and the next attempt sends them again.
+
+The buckets carry float32. Gradients of float64 would lose half their digits there, so they are summed afterwards.
 """
 
 from __future__ import annotations
@@ -74,9 +76,12 @@ class GradientMean:
         self._device = working_device(reducer.peer_group.device, shards[0].device)
         self._stretches: list[_Stretch] = []
         self._stretches_of: list[list[_Stretch]] = []
+        self._copies = [stage_ranks // _shard_count(parameter) for parameter in self._parameters]
+        self._doubles = {index: torch.empty(0) for index, shard in enumerate(shards) if shard.dtype == torch.float64}
+        """By the parameter's index: the sum of its gradients of float64, on the host."""
         offsets = self._lay_out(
             [shard.numel() for shard in shards],
-            [stage_ranks // _shard_count(parameter) for parameter in self._parameters],
+            self._copies,
             max(bucket_bytes // 4 // BLOCK, 1) * BLOCK,
         )
         self._sum = torch.zeros(offsets.pop(), dtype=torch.float32, device=shards[0].device)
@@ -84,7 +89,7 @@ class GradientMean:
             self._sum[at : at + shard.numel()].view(shard.shape) for at, shard in zip(offsets, shards, strict=True)
         ]
         self._as_gradients = [
-            _gradient_of(parameter, view) if parameter.dtype == view.dtype else None
+            _gradient_of(parameter, view) if parameter.dtype == view.dtype and parameter.is_contiguous() else None
             for parameter, view in zip(self._parameters, self._views, strict=True)
         ]
         self._additions: list[int] | None = None
@@ -153,6 +158,7 @@ class GradientMean:
             # The squares of finite gradients overflow float32 from 1e19 on.
             ranges = (copied for stretch in self._stretches for copied in stretch.by_copies)
             squares = sum(float(self._sum[span].double().square().sum()) / copies for span, copies in ranges)
+        squares += sum(float(total.square().sum()) / self._copies[index] for index, total in self._doubles.items())
         if self._was_early:
             raise RuntimeError("the backward pass added to a gradient more often than in the step before")
         return squares
@@ -162,8 +168,12 @@ class GradientMean:
         """Replace the gradients by the sum times ``factor``."""
         if factor != 1:
             self._sum.mul_(factor)
-        for parameter, view, gradient in zip(self._parameters, self._views, self._as_gradients, strict=True):
-            parameter.grad = _gradient_of(parameter, view.to(parameter.dtype)) if gradient is None else gradient
+        for index, (parameter, gradient) in enumerate(zip(self._parameters, self._as_gradients, strict=True)):
+            parameter.grad = torch.empty_like(parameter) if gradient is None else gradient
+            if gradient is None:
+                local(parameter.grad).copy_(
+                    self._doubles[index] * factor if index in self._doubles else self._views[index]
+                )
 
     def close(self) -> None:
         """Free the sum. None must be running."""
@@ -245,6 +255,8 @@ class GradientMean:
         try:
             on_host = peer_group.device.type == "cpu"
             run_stages(self._device, range(len(buckets)), fill, exchange, store, exchanges_on_host=on_host)
+            if self._doubles:
+                self._sum_doubles(is_sender)
         except Exception:
             # Closing the connections releases the peers that wait for this rank.
             peer_group.abort()
@@ -252,10 +264,22 @@ class GradientMean:
         return sum(square / copied.copies for square, copied in zip(squares.tolist(), ranges, strict=True))
 
     @torch.no_grad()
+    def _sum_doubles(self, is_sender: bool) -> None:
+        """The buckets have waited for all gradients."""
+        views = [self._views[index] for index in self._doubles]
+        total = torch.zeros(sum(view.numel() for view in views), dtype=torch.float64)
+        parts = total.split_with_sizes([view.numel() for view in views])
+        for index, view, part in zip(list(self._doubles), views, parts, strict=True):
+            self._doubles[index] = part.view(view.shape)
+            if is_sender and (gradient := self._parameters[index].grad) is not None:
+                self._doubles[index].copy_(local(gradient))
+        self._reducer.peer_group.all_reduce(total, metadata=True)
+
+    @torch.no_grad()
     def _values(self, part: _Range) -> torch.Tensor:
         """Return a range of a gradient in float32 on the working device: a view, if possible."""
         gradient, numel = self._parameters[part.parameter].grad, part.span.stop - part.span.start
-        if gradient is None:
+        if gradient is None or part.parameter in self._doubles:
             return torch.zeros(numel, dtype=torch.float32, device=self._device)
         values = local(gradient).reshape(-1)[part.span].to(self._device, torch.float32)
         return values if values.numel() == numel else nn.functional.pad(values, (0, numel - values.numel()))

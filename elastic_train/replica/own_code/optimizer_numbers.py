@@ -10,7 +10,7 @@ Their keys are ``carried/<place>/<name>``. The place of a number that was a tens
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from functools import wraps
 from types import MethodType
 from typing import Any
@@ -22,7 +22,7 @@ from elastic_train.tensors.shards import local
 
 IN_GROUP = f"{CARRIED}group/"
 
-_IS_CARRYING = "carries_numbers"
+_RELEASE = "release_numbers"
 _TYPES = {bool: torch.bool, int: torch.int64, float: torch.float64}
 
 
@@ -33,30 +33,31 @@ def carry_numbers(optimizer: torch.optim.Optimizer, scheduled: Collection[str] =
         scheduled: the settings that a schedule changes between the steps.
     """
     step, left_out = optimizer.step, (*scheduled, "initial_lr")
-    # A script may go on with it in its next stage.
-    if hasattr(step, _IS_CARRYING):
+    # A script may have left its last loop by an error.
+    if hasattr(step, _RELEASE):
         return
     attributes = _Place("attribute", vars(optimizer), left_out)
     groups = [_Place("group", group, left_out) for group in optimizer.param_groups]
 
-    # A schedule has marked the function, and warns if it is replaced.
-    @wraps(step)
-    def carrying_step(_: object, *inputs: Any, **options: Any) -> Any:
+    def unpack(is_wanted: Callable[[torch.Tensor], bool]) -> list[_Place]:
+        """Put the numbers of the groups with such a parameter in their places, and return those groups."""
         # A script may add a group, and `load_state_dict` replaces them.
         groups.extend(_Place("group", group, left_out) for group in optimizer.param_groups[len(groups) :])
         for place, values in zip(groups, optimizer.param_groups, strict=False):
             place.values = values
-        stepped = [group for group in groups if any(p.grad is not None for p in group.values["params"])]
+        stepped = [group for group in groups if any(map(is_wanted, group.values["params"]))]
         parameters = [parameter for group in stepped for parameter in group.values["params"]]
-        # A parameter without a gradient may be one that a joiner has not got yet.
-        newest = {id(p): _take_carried(optimizer, p) for p in parameters}
+        newest = {id(p): _take_carried(optimizer, p) for p in parameters if is_wanted(p)}
         for place in (attributes, *stepped) if stepped else ():
             members = parameters if place is attributes else place.values["params"]
-            place.load(next(newest[id(p)] for p in members if p.grad is not None))
+            place.load(next(newest[id(p)] for p in members if id(p) in newest))
         for parameter in parameters:
-            if own := _values_of("state", newest[id(parameter)]):
+            carried = newest[id(parameter)] if id(parameter) in newest else _take_carried(optimizer, parameter)
+            if own := _values_of("state", carried):
                 optimizer.state[parameter].update(own)
-        result = step(*inputs, **options)
+        return stepped
+
+    def pack(stepped: list[_Place]) -> None:
         for group in stepped:
             shared = attributes.changes() | group.changes()
             for parameter in group.values["params"]:
@@ -64,11 +65,30 @@ def carry_numbers(optimizer: torch.optim.Optimizer, scheduled: Collection[str] =
                 own = {name: state.pop(name) for name, value in [*state.items()] if type(value) in _TYPES}
                 if carried := _as_tensors("state", own) | {key: value.clone() for key, value in shared.items()}:
                     optimizer.state[parameter].update(carried)
+
+    # A schedule has marked the function, and warns if it is replaced.
+    @wraps(step)
+    def carrying_step(_: object, *inputs: Any, **options: Any) -> Any:
+        # A parameter without a gradient may be one that a joiner has not got yet.
+        stepped = unpack(lambda parameter: parameter.grad is not None)
+        result = step(*inputs, **options)
+        pack(stepped)
         return result
 
-    setattr(carrying_step, _IS_CARRYING, True)
+    def release() -> None:
+        unpack(lambda parameter: any(str(key).startswith(CARRIED) for key in optimizer.state.get(parameter, ())))
+        optimizer.step = step  # type: ignore[method-assign]
+
+    # It may have stepped before.
+    pack(groups)
+    setattr(carrying_step, _RELEASE, release)
     # A method, since torch's schedules wrap its function.
     optimizer.step = MethodType(carrying_step, optimizer)  # type: ignore[method-assign]
+
+
+def release_numbers(optimizer: torch.optim.Optimizer) -> None:
+    """Undo ``carry_numbers``, so that the optimizer's ``state_dict`` is that of plain PyTorch."""
+    getattr(optimizer.step, _RELEASE, lambda: None)()
 
 
 class _Place:

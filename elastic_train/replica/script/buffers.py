@@ -173,26 +173,27 @@ class OtherBuffers:
     # -- for a joiner and a checkpoint
 
     def state_dict(self) -> dict[str, Any]:
-        """Return what the shared copies lack."""
-        resting = {name: each for name, each in self._resting.items() if each.is_persistent and each.shared is None}
-        buffers = self._watched | resting
+        """Return what the shared copies lack. An export takes the persistent ones from ``buffers``."""
+        buffers = self._watched | self._resting
+        own = {name: each for name, each in buffers.items() if not each.follows_shared}
         return {
-            "buffers": {name: buffer.start for name, buffer in buffers.items() if not buffer.follows_shared},
+            "buffers": {name: buffer.start for name, buffer in own.items() if buffer.is_persistent},
+            "not_persistent": {name: each.start for name, each in self._watched.items() if not each.is_persistent},
             "watched": sorted(self._watched),
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Call it after the shared copies were loaded."""
-        buffers = self._watched | self._resting
+        buffers, stored = self._watched | self._resting, state["buffers"] | state.get("not_persistent", {})
         for name in buffers.keys() & state.get("watched", ()):
             self._watch(name)
         for name, buffer in buffers.items():
-            if name not in state["buffers"]:
+            if name not in stored:
                 buffer.committed = buffer.committed if buffer.shared is None else buffer.shared
             elif name in self._resting:
-                buffer.committed = _copy(state["buffers"][name])
+                buffer.committed = _copy(stored[name])
             else:
-                buffer.committed = self._placed(buffer, state["buffers"][name])
+                buffer.committed = self._placed(buffer, stored[name])
             buffer.start = buffer.committed
         self._write({name: each.start for name, each in buffers.items() if each.is_persistent or name in self._watched})
         for buffer in self._resting.values():

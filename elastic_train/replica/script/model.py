@@ -163,8 +163,8 @@ def _unwrapped(module: Any) -> nn.Module:
 def _checked(parameter: Any, name: str) -> Any:
     if parameter.is_complex():
         raise ConfigError(f"the parameter {name} is complex: keep it as torch.view_as_real shows it")
-    # The engines exchange flat memory, which channels_last would put in another order.
-    if not parameter.is_contiguous():
+    # Peers read the memory of a frozen one as it is, which channels_last has in another order.
+    if not (parameter.requires_grad or parameter.is_contiguous()):
         parameter.data = parameter.data.contiguous()
     return parameter
 

@@ -18,7 +18,7 @@ from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 
 from elastic_train.config import ConfigError
-from elastic_train.replica.own_code.optimizer_numbers import carry_numbers
+from elastic_train.replica.own_code.optimizer_numbers import carry_numbers, release_numbers
 from elastic_train.tensors.shards import local
 
 _SCHEDULED = ("lr", "momentum", "weight_decay", "betas")
@@ -126,6 +126,17 @@ class ScriptOptimizers:
         for optimizer in self._optimizers:
             if not _is_of_torch(optimizer):
                 carry_numbers(optimizer, scheduled=_SCHEDULED)
+
+    def release_numbers(self) -> None:
+        for optimizer in self._optimizers:
+            release_numbers(optimizer)
+
+    def make_contiguous(self, parameter: torch.Tensor) -> None:
+        """Lay a parameter out anew, with its moments: a fused optimizer needs them alike."""
+        if not parameter.is_contiguous():
+            moments = (value for each in self._optimizers for value in each.state.get(parameter, {}).values())
+            for tensor in (parameter, *(value for value in moments if isinstance(value, torch.Tensor))):
+                tensor.data = tensor.data.contiguous()
 
     def check_moments(self) -> None:
         """Raise ConfigError if a step has left a state that a peer cannot get."""

@@ -183,6 +183,17 @@ class ScriptStep:
         self.model.other_buffers.wake()
         self.model.write_buffers()
 
+    def end(self) -> None:
+        """Leave the script's objects as a plain loop would, once the run needs them no more.
+
+        Raises:
+            ConfigError: a buffer has changed unseen.
+        """
+        if not self._was_alone:
+            self.model.other_buffers.check(is_thorough=True)
+        self.model.write_buffers()
+        self.optimizers.release_numbers()
+
     def tell_step(self, step: int) -> bool:
         """Return whether the script is to hear of this step. With DiLoCo a fast replica repeats steps."""
         is_new, self._steps_told = step > self._steps_told, max(step, self._steps_told)
@@ -200,8 +211,8 @@ class ScriptStep:
             **self.data.state_dict(),
             "steps_told": self._steps_told,
             "groups": self.optimizers.export_groups(),
+            **buffers,
             "buffers": model.statistics.counts() | buffers["buffers"],
-            "watched": buffers["watched"],
             "after_step": model.statistics.after_step,
             "extra": {name: module.get_extra_state() for name, module in model.extra_states.items()},
         }

@@ -76,6 +76,10 @@ class ScriptTrainer:
                 f"the {ranks} ranks of a replica would each train a model of their own: pass join the "
                 "model as DDP or FSDP wraps it, or launch more replicas with orchestrator.procs_per_replica = 1"
             )
+        if config.diloco.traits.outer_state:
+            # DiLoCo reads and writes the parameters as flat memory.
+            for parameter in step_parts.model.parameters():
+                step_parts.optimizers.make_contiguous(parameter)
         step_parts.gradients.stay_in_place = config.diloco.overlap_backward
         if config.validation.enable and evaluate is None:
             raise ConfigError("validation.freq asks for evaluations: pass join a function as `evaluate`")

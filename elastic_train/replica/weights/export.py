@@ -10,6 +10,8 @@ their shares. So where transformers has no place for it, the export is refused u
 
 from __future__ import annotations
 
+import re
+
 from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
 import os
@@ -42,7 +44,7 @@ from elastic_train.config.model.schema import SCRIPTED, TRANSFORMERS, hf_entries
 from elastic_train.data.run_data import data_of
 from elastic_train.data.tokenization.tokenizer import FOLDER, export_tokenizer
 from elastic_train.diloco.model_tensors import MODULE, synced_tensors
-from elastic_train.replica.checkpoint.content import OUTER_ANCHOR, fill, has_section
+from elastic_train.replica.checkpoint.content import OTHER_STATE, OUTER_ANCHOR, fill, has_section
 from elastic_train.replica.checkpoint.manifest_file import CorruptCheckpoint
 from elastic_train.replica.checkpoint.storage import Checkpoint, check, checkpoint_path, step_folders, valid_checkpoints
 from elastic_train.replica.checkpoint.tensor_files import tensor_reader
@@ -125,6 +127,10 @@ def export(
     )
 
 
+_SCRIPT_BUFFER = re.compile(rf"{OTHER_STATE}\.run\['buffers'\]\['(.+)'\]")
+"""The key of a script's buffer that is not among the model's tensors, or has changed since those were shared."""
+
+
 class _Written(NamedTuple):
     """The weights of an export."""
 
@@ -159,14 +165,18 @@ def _write_wrapped(checkpoint: Checkpoint, settings: ModelConfig, dtype: torch.d
     # The anchor is the shared model. Frozen parameters have none.
     prefixes = (MODULE, f"{OUTER_ANCHOR}.{MODULE}")
     keys = {key.removeprefix(prefix): key for prefix in prefixes for key in entries if key.startswith(prefix)}
-    stored = {name: entries[key] for name, key in keys.items()}
     anchors = [entries[key] for key in keys.values() if not key.startswith(MODULE)]
-    dtype = dtype or max(anchors or stored.values(), key=lambda entry: entry.size.numel()).properties.dtype
+    keys |= {match[1]: key for key in entries if (match := _SCRIPT_BUFFER.fullmatch(key))}
+    stored = {name: entries[key] for name, key in keys.items()}
+    floats = {name: entry for name, entry in stored.items() if entry.properties.dtype.is_floating_point}
+    dtype = dtype or max(anchors or floats.values(), key=lambda entry: entry.size.numel()).properties.dtype
     module = empty_module(settings) if settings.name == TRANSFORMERS else None
     # The balance of experts is a buffer, and its steps are too small for 16 bits.
     buffers = {} if module is None else dict(module.named_buffers())
     tensors = {
-        name: torch.empty(entry.size, dtype=torch.float32 if name in buffers else dtype)
+        name: torch.empty(
+            entry.size, dtype=torch.float32 if name in buffers else dtype if name in floats else entry.properties.dtype
+        )
         for name, entry in stored.items()
     }
     fill({keys[name]: tensor for name, tensor in tensors.items()}, reader)

@@ -26,7 +26,7 @@ def test_alone_a_script_trains_as_a_plain_loop(tmp_path, monkeypatch, accumulate
 
     saved, expected = torch.load(tmp_path / "out.pt"), own_loop.plain_loop(40, accumulate * own_loop.BATCH)
     if accumulate > 1:
-        # Each pass moves these.
+        # It counts the passes.
         expected["calls"] = saved["tensors"]["calls"]
     torch.testing.assert_close(saved["tensors"], expected, atol=2e-5, rtol=0)
     assert (saved["steps"], saved["epoch"]) == (40, 40 * accumulate * own_loop.BATCH // own_loop.SAMPLES)
@@ -40,7 +40,6 @@ def test_under_torchrun_it_does_so_too_and_imports_no_torchtitan(tmp_path):
     subprocess.run([*torchrun, "--nproc-per-node=2", *script], check=True, timeout=120)
 
     saved, expected = torch.load(tmp_path / "out.pt"), own_loop.plain_loop(20, 2 * own_loop.BATCH)
-    # Each rank has its own.
     torch.testing.assert_close(saved["tensors"], expected, atol=2e-5, rtol=0)
     assert not saved["torchtitan"]
 

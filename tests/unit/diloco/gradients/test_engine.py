@@ -13,7 +13,10 @@ from elastic_train.diloco.engine import Diverged
 from elastic_train.diloco.frozen import FrozenParameters
 from elastic_train.diloco.gradients import piecewise_heal
 from elastic_train.diloco.gradients.piecewise_heal import PiecewiseHeal
+from elastic_train.diloco.gradients.shares import MicroBatch
 from elastic_train.lighthouse.members import CommitId, RunChange
+from elastic_train.replica.script.buffers import OtherBuffers
+from elastic_train.replica.script.norm_statistics import Place
 from tests.support.elastic_world import TIMEOUT_S, World
 from tests.support.gradient_world import GRADIENTS, MAX_NORM, SHAPE, GradientReplica, gradient_world, make_model, sample
 from tests.support.waiting import wait_until
@@ -92,6 +95,36 @@ def test_a_run_with_a_death_and_a_return_equals_one_process_without_faults(kind:
         # Each trained parameter comes with two moments and its count of steps.
         trained = sum(3 * each.nbytes + 4 for each in joiner.model.parameters() if each.requires_grad)
         assert sum(fetched.values()) == trained + joiner.model[0].weight.nbytes * (kind is LosingFrozen)
+
+
+class WithHistory(GradientReplica):
+    """From step 5 on, each pass notes itself in a buffer."""
+
+    def make_frozen(self, incarnation: int) -> FrozenParameters:
+        frozen, self.notes = super().make_frozen(incarnation), nn.Module()
+        self.notes.register_buffer("history", torch.zeros(0, 2, dtype=torch.int64))
+        places = {"history": Place(self.notes, "history")}
+        self.model.leading_buffers = OtherBuffers(places, {}, torch.device("cpu"))
+        return frozen
+
+    def train(self, micro_batch: MicroBatch):
+        self.model.leading_buffers.begin_pass(micro_batch)
+        if self.engine.next_step >= 5:
+            self.notes.history = torch.cat([self.notes.history, torch.tensor([micro_batch])])
+        return super().train(micro_batch)
+
+
+def test_two_survivors_stop_sharing_the_first_slot_when_its_passes_begin_to_change_a_buffer() -> None:
+    with gradient_world(7, replica_class=WithHistory) as run:
+        run.each(lambda replica: replica.until_step(2))
+        run.kill(0)
+
+        run.each(lambda replica: replica.until_step(7), run.replicas[1:])
+
+        for replica in run.replicas[1:]:
+            assert any(step == 4 and micro_batch.slot == 0 for step, micro_batch in replica.trained)
+            assert replica.notes.history.tolist() == [[0, 0], [0, 1]] * 3
+            check_against_one_process(replica, [ALL] * 7)
 
 
 def test_a_joiner_fetches_the_whole_state_again_if_the_registry_refuses_it(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -62,6 +62,29 @@ def test_all_members_get_the_same_sum_of_those_that_count(weights, compression, 
     assert all(other[0] == squares and torch.equal(other[1], first) for other in others)
 
 
+@pytest.mark.parametrize(("dtype", "tolerance"), [(torch.float64, 1e-14), (torch.float32, 1e-6)])
+def test_a_gradient_keeps_the_digits_and_the_layout_of_its_parameter(dtype, tolerance):
+    values = torch.rand(3, 7, 5, dtype=dtype)
+    parameters = [nn.Parameter(torch.zeros(5, 7, dtype=dtype).T) for _ in values]
+
+    def average(rank):
+        parameters[rank].grad = values[rank].clone()
+        with open_mean(nn.ParameterList([parameters[rank]]), group.peer_groups[rank]) as mean:
+            mean.start([1.0, 0.0, 1.0], lambda: None)
+            mean.release()
+            squares = mean.result()
+            mean.install(0.5)
+        return squares
+
+    with members(3) as group:
+        squares = group.each(average)
+
+    assert squares == pytest.approx([float((values[0] + values[2]).square().sum())] * 3, rel=tolerance)
+    for parameter in parameters:
+        torch.testing.assert_close(parameter.grad, (values[0] + values[2]) / 2, rtol=tolerance, atol=0)
+        assert parameter.grad.stride() == parameter.stride()
+
+
 @pytest.mark.parametrize("overlaps", [True, False])
 def test_the_last_layer_is_exchanged_before_the_backward_pass_reaches_the_first(overlaps):
     model, exchanged, seen = make_model(), threading.Event(), []

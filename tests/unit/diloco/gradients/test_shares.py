@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_train.diloco.gradients.shares import BatchShape, MicroBatch, deal
+from elastic_train.diloco.gradients.shares import BatchShape, MicroBatch, deal, divides_slots
 
 
 @st.composite
@@ -38,6 +38,18 @@ def test_survivors_train_their_own_and_differ_by_one_at_most(step):
 
     assert all(shape.of_slots([slot]) <= share for slot, share in shares.items())
     assert max(map(len, shares.values())) - min(map(len, shares.values())) <= 1
+
+
+@given(steps())
+def test_whole_slots_stay_together_whatever_is_held(step):
+    shape, wanted, participants, held = step
+    last = max(participants)
+
+    shares = deal(wanted, participants, held, whole_slots=True)
+
+    assert sorted(micro_batch for share in shares.values() for micro_batch in share) == sorted(wanted)
+    assert not divides_slots(shares)
+    assert shape.of_slots([0]) <= deal(wanted, participants, {last: shape.of_slots([0])}, whole_slots=True)[last]
 
 
 def test_a_replica_that_returns_in_a_step_leaves_its_batch_with_the_peer_that_has_trained_it():

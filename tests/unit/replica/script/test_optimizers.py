@@ -76,6 +76,20 @@ def test_an_optimizer_that_has_never_stepped_goes_on_like_its_donor(name, load):
     assert train(*joiner, 3) == train(*donor, 3)
 
 
+def test_between_two_stages_an_optimizer_has_its_own_numbers_again():
+    model, optimizers = replica("preconditioned")
+    (optimizer,) = optimizers
+    for stage in (1, 2):
+        train(model, optimizers, 3)
+
+        optimizers.release_numbers()
+
+        assert optimizer.state[model.weight].keys() == {"count", "left"}
+        assert optimizer.state[model.weight]["count"] == 3 * stage
+        optimizers.carry_numbers()
+        optimizers.check_moments()
+
+
 def test_a_state_that_is_no_tensor_is_refused():
     model, optimizers = replica("SGD")
     next(iter(optimizers)).state[model.weight]["history"] = [torch.zeros(1)]
