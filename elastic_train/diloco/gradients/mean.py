@@ -171,9 +171,8 @@ class GradientMean:
         for index, (parameter, gradient) in enumerate(zip(self._parameters, self._as_gradients, strict=True)):
             parameter.grad = torch.empty_like(parameter) if gradient is None else gradient
             if gradient is None:
-                local(parameter.grad).copy_(
-                    self._doubles[index] * factor if index in self._doubles else self._views[index]
-                )
+                exact = self._doubles.get(index)
+                local(parameter.grad).copy_(self._views[index] if exact is None else exact * factor)
 
     def close(self) -> None:
         """Free the sum. None must be running."""

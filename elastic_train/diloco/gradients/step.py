@@ -153,6 +153,10 @@ class StepRunner:
 
     def train(self, share: Share, quorum: StandingQuorum | None) -> Passes[None]:
         """Train what this replica does not hold of its share. With a quorum, start the sum in the last pass."""
+        held_slots = {micro_batch.slot for micro_batch in self._passes}
+        if self._state.leading is not None and any(slot in held_slots for slot, _ in share - self.held):
+            # The passes of a slot change its buffers in turn, and those that it holds may be the later ones.
+            self.discard()
         if not (missing := sorted(share - self.held)):
             self.send_held(quorum)
             return

@@ -179,9 +179,7 @@ def _is_persistent(place: Place) -> bool:
 
 
 def _has_mean(place: Place) -> bool:
-    """Each rank has another part of a sharded buffer, so none can take rank 0's."""
-    is_statistic = isinstance(place.module, _NormBase) and place.key in ("running_mean", "running_var")
-    return is_statistic or isinstance(place.live, DTensor)
+    return isinstance(place.module, _NormBase) and place.key in ("running_mean", "running_var") and _is_plain(place)
 
 
 def _is_plain(place: Place) -> bool:

@@ -1,7 +1,8 @@
 """The running statistics of a script's norm layers, which a step moves to the mean of what its passes make of them.
 
 Each pass begins with those of the last step. What it leaves is added to the step's tallies, in float64, which holds the
-sum at any size. A count of batches goes on by the passes of slot 0, as rank 0's does under DDP.
+sum at any size.
+A count of batches goes on by the passes of slot 0 on rank 0, as under DDP.
 """
 
 from __future__ import annotations
@@ -76,14 +77,14 @@ class NormStatistics:
             self.after_step, self._counts = _flat(_live(self._places)), self._live_counts()
 
     @torch.no_grad()
-    def tally(self, *, is_of_first_slot: bool) -> torch.Tensor:
+    def tally(self, *, is_of_first_reader: bool) -> torch.Tensor:
         """Return what a pass has left, as float64."""
         if self._passes > 1:
             self._weigh_cumulative_means()
         values = _flat(_live(self._places))
         # The replicas would take a state that is not finite for a diverged one.
         values = torch.where(values.isfinite(), values, _flat(self._shared))
-        return torch.cat([values, ((self._live_counts() - self._counts) * is_of_first_slot).to(values)])
+        return torch.cat([values, ((self._live_counts() - self._counts) * is_of_first_reader).to(values)])
 
     @torch.no_grad()
     def move(self, total: torch.Tensor, passes: int) -> None:

@@ -109,6 +109,8 @@ class ScriptStep:
         """The passes since the last ``take_tallies``, and the sum of their settings."""
         self._statistics: torch.Tensor | None = None
         """The sum of what those passes have left of them."""
+        self._statistics_group = None if as_release_0_4 else group
+        """The ranks that share them."""
         self._slot: int | None = None
         """Of the running pass."""
         self._own_settings: list[float] | None = None
@@ -165,7 +167,8 @@ class ScriptStep:
             self._counts = [sum(pair) for pair in zip(self._counts, [1, *as_tallies(self._own_settings)], strict=True)]
             self.model.other_buffers.check(is_thorough=False)
             if self.model.statistics:
-                tally = self.model.statistics.tally(is_of_first_slot=self._slot == 0)
+                group = self._statistics_group
+                tally = self.model.statistics.tally(is_of_first_reader=self._slot == 0 and not (group and group.rank))
                 self._statistics = tally if self._statistics is None else tally + self._statistics
         return PassResult(loss.detach().float().reshape(()) / self._ranks, weight)
 
@@ -290,7 +293,8 @@ class ScriptStep:
             self.note(_OTHER_RATES)
         self._own_settings, self._was_alone = None, False
         if moves_buffers and self.model.statistics:
-            self.model.statistics.move(tallies[len(counts) :], passes)
+            total, group = tallies[len(counts) :], self._statistics_group
+            self.model.statistics.move(group.sum(total) if group else total, passes * (group.ranks if group else 1))
             self.model.statistics.write()
         # An optimizer may draw numbers, as to round, and all replicas must get the same.
         seed_generators("optimizer", step)
