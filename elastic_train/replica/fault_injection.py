@@ -81,13 +81,17 @@ class FaultPlan:
                 abort()
             torch.distributed.distributed_c10d._abort_process_group()
 
+        def in_memory_order(shard: torch.Tensor) -> torch.Tensor:
+            """A script's parameter may be in channels_last."""
+            return shard.as_strided((shard.numel(),), (1,))
+
         def set_first_weight(value: float) -> None:
             shards = (local(p.detach()) for part in model_parts for p in part.parameters() if p.requires_grad)
-            next(shard for shard in shards if shard.numel()).view(-1)[0] = value
+            in_memory_order(next(shard for shard in shards if shard.numel()))[0] = value
 
         def flip_bit() -> None:
             first = next(tensor for tensor in anchor().values() if tensor.numel())
-            local(first).view(-1).view(torch.uint8)[2:3].bitwise_xor_(1 << 4)
+            in_memory_order(local(first)).view(torch.uint8)[2:3].bitwise_xor_(1 << 4)
 
         def slow_down() -> None:
             self.slowness = 1.0
