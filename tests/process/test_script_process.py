@@ -113,7 +113,9 @@ CHOOSES_ITS_GPU = """
         assert model.weight.device == device
     else:
         torch.distributed.init_process_group("nccl")
-        model = torch.nn.parallel.DistributedDataParallel(model.to(device))
+        # The simulated NCCL works on the current device. Afterwards that is the first one again.
+        with torch.cuda.device(device):
+            model = torch.nn.parallel.DistributedDataParallel(model.to(device))
     with elastic_train.join(model, torch.optim.AdamW(model.parameters())) as run:
         for batch in run.batches(torch.ones(16, 4), batch_size=2):
             loss = model(batch.to(device)).sum()

@@ -45,7 +45,7 @@ def set_agent_variables(incarnation: Incarnation) -> None:
     }
 
 
-def follow_environment(note: Callable[[str], None]) -> None:
+def follow_environment(note: Callable[[str], object]) -> None:
     """Give effect to each variable that this process sets from now on, or tell ``note`` why it has none."""
     kind: Any = type(os.environ)
     assign = kind.__setitem__
@@ -66,7 +66,7 @@ def follow_environment(note: Callable[[str], None]) -> None:
     kind.__setitem__ = set_variable
 
 
-def _among(share: list[str], name: str, value: str, note: Callable[[str], None]) -> str:
+def _among(share: list[str], name: str, value: str, note: Callable[[str], object]) -> str:
     """Return the devices that a script means. It counts as if the host were its own, but replicas share hosts."""
     wanted = [device.strip() for device in value.split(",")]
     if value in ("", "-1") or set(wanted) <= set(share):
@@ -77,13 +77,13 @@ def _among(share: list[str], name: str, value: str, note: Callable[[str], None])
     return ",".join(share)
 
 
-def _apply(name: str, value: str, note: Callable[[str], None]) -> None:
+def _apply(name: str, value: str, note: Callable[[str], object]) -> None:
     if name in _THREADS:
         threads = next(filter(None, map(os.environ.get, _THREADS)), "").partition(",")[0]
         if threads.isdecimal() and int(threads):
             torch.set_num_threads(int(threads))
     elif name.startswith(("TORCH_LOGS", "TORCH_TRACE")):
-        torch._logging._init_logs()  # type: ignore[no-untyped-call]
+        torch._logging._init_logs()
     elif name == "TORCH_DISTRIBUTED_DEBUG":
         torch.distributed.set_debug_level_from_env()
     elif name in ALLOCATOR_VARIABLES[1:] and os.environ.get(ALLOCATOR_VARIABLES[0]) == DEFAULT_ALLOCATOR:

@@ -74,7 +74,7 @@ class _ScriptProcess:
         report_compiling(services.heartbeat, services.incarnation)
         set_agent_variables(services.incarnation)
         follow_environment(lambda text: services.events.emit("note", text=text) if services.is_first else None)
-        os._exit = partial(self._exit_at_once, os._exit)  # type: ignore[assignment]
+        os._exit = partial(self._exit_at_once, os._exit)
         # A script without a seed must build the same model in every replica, also on an accelerator that it starts.
         seed_generators(services.incarnation.config.debug.seed or 0)
         torch.cuda.manual_seed_all(torch.initial_seed())

@@ -107,6 +107,23 @@ def test_a_script_that_fails_or_exits_at_once_waits_for_no_thread(phase, script,
     assert [line.partition("(")[0] for line in output_of(ENDS, phase, script)] == lines
 
 
+def test_a_spawned_worker_imports_a_script_that_its_host_lacks(tmp_path):
+    (script := tmp_path / "train.py").write_text(
+        "import multiprocessing\n"
+        "def work(): print('worked')\n"
+        "if __name__ == '__main__': multiprocessing.get_context('spawn').Process(target=work).start()\n"
+    )
+    program = f"""
+        import pathlib
+        from elastic_train.replica.script.sources import pack_script, run_script
+
+        code = pack_script(script := pathlib.Path({str(script)!r}))
+        script.unlink()
+        run_script([str(script)], code)
+    """
+    assert output_of(textwrap.dedent(program)) == ["worked"]
+
+
 @pytest.fixture
 def notes(monkeypatch):
     """Those of a rank whose replica has the GPUs 2 and 3."""
