@@ -107,9 +107,7 @@ class ScriptRun:
         self._clip = clip
         self._evaluate = evaluate
         self._seed = torch.initial_seed()
-        # A process that was not launched has no reason to import that module.
-        launcher = sys.modules.get("elastic_train.replica.script.thread")
-        self._thread: ScriptThread | None = launcher.ScriptThread.current if launcher else None
+        self._thread = _launched_thread()
         self._own_length = steps
         self._length = (self._thread and self._thread.given_steps) or steps
         self._first_step = 0
@@ -326,7 +324,7 @@ class ScriptRun:
         config = None if self._thread is None else self._thread.services.incarnation.config
         with self._on_host():
             self._group = group = ReplicaGroup(_ALONE_TIMEOUT_S if config is None else runtime.LONGEST_PAUSE_S)
-        shape = StepShape(accumulate, repeat, config.orchestrator.replicas if config else 1, group.ranks)
+        shape = StepShape(accumulate, repeat, first_replicas(), group.ranks)
         if given is None and repeat > 1:
             raise ConfigError("repeat needs a dataset of the script's own, and not training.dataset")
         if given is None:
@@ -482,7 +480,7 @@ class ScriptRun:
         assert self._parts is not None
         assert self._state is not None
         self._parts.after_step()
-        if problem := self._parts.data.problem or self._state.find_problem():
+        if problem := self._state.find_problem() or self._parts.data.problem:
             if self._trainer is None:
                 raise ConfigError(problem)
             self._trainer.stop_for(problem)
@@ -497,7 +495,10 @@ class ScriptRun:
         with self._on_host():
             if self._has_stepped:
                 self._after_step()
-            if is_early or any(True for _ in self._steps):
+            if self._thread.services.drain_request.warned and not self._is_warming_up:
+                # The script's own handler of SIGTERM has ended its loop, and the run's would do so a step later.
+                self._steps.leave()
+            elif is_early or any(True for _ in self._steps):
                 raise ConfigError(
                     f"the script has left its loop at step {step} of {self.steps}, which the other replicas cannot "
                     "know: let run.batches end by itself, and use --training.steps or `elastic-train stop`"
@@ -518,6 +519,18 @@ class ScriptRun:
             run_evaluation(self._model, self._evaluate)
         # A later stage may begin with new layers, which must be the same in all replicas and after each restart.
         seed_generators(self._seed, "ended")
+
+
+def first_replicas() -> int:
+    """Return the replicas that the run has begun with, each of which adds its batches to a step."""
+    thread = _launched_thread()
+    return 1 if thread is None else thread.services.incarnation.config.orchestrator.replicas
+
+
+def _launched_thread() -> ScriptThread | None:
+    # A process that was not launched has no reason to import that module.
+    launcher = sys.modules.get("elastic_train.replica.script.thread")
+    return launcher.ScriptThread.current if launcher else None
 
 
 def _carried(state: Mapping[str, Any], given: GivenData | None) -> dict[str, Any]:

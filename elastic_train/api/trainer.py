@@ -11,7 +11,7 @@ from torch.utils.data import DistributedSampler, RandomSampler, SequentialSample
 from transformers.trainer_callback import TrainerState
 from transformers.trainer_utils import TrainOutput
 
-from elastic_train.api.script import ScriptRun, join
+from elastic_train.api.script import ScriptRun, first_replicas, join
 from elastic_train.config import ConfigError
 
 _NEVER_CALLED = (
@@ -29,8 +29,9 @@ _NEVER_CALLED = (
 class Trainer(transformers.Trainer):  # type: ignore[misc]
     """Takes the place of ``transformers.Trainer`` in a script for ``elastic-train launch``. Experimental.
 
-    Model, data, collator, loss, optimizer, schedule, clipping and accumulation are those of its arguments. Checkpoints,
-    the run's length and the times of evaluations are the run's. See docs/own-loop.md.
+    Model, data, collator, loss, optimizer, schedule, clipping and accumulation are those of its arguments. So is the
+    length, unless ``launch`` is given one. Checkpoints and the times of evaluations are the run's.
+    See docs/own-loop.md.
     """
 
     control: Any
@@ -68,7 +69,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             )
         optimizer = self.create_optimizer()
         model = self.model_wrapped = self.accelerator.prepare_model(self.model)
-        step_samples = args.per_device_train_batch_size * accumulate * args.world_size
+        step_samples = args.per_device_train_batch_size * accumulate * args.world_size * first_replicas()
         epoch_steps = self.num_examples(loader) / step_samples
         with join(
             model,

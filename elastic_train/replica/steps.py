@@ -22,6 +22,7 @@ from elastic_train.config import ConfigError
 from elastic_train.diloco.engine import Passes
 from elastic_train.diloco.gradients.hooks import Clipping, PassResult
 from elastic_train.diloco.gradients.shares import MicroBatch
+from elastic_train.replica.drain_request import DrainNow
 from elastic_train.replica.incarnation import TrainEnd
 
 if TYPE_CHECKING:
@@ -124,9 +125,18 @@ class Steps:
             self._resume(result)
         return self._pass is None and self.end is None
 
-    def _resume(self, result: PassResult | None) -> None:
+    def leave(self) -> None:
+        """End the training at its last commit, as a drain without time does. All ranks must call this."""
+        self._is_pending = False
+        # Only in a pass has the loop taken all of its last commit.
+        while self._pass is None and self.end is None:
+            self._resume(None)
+        if self.end is None:
+            self._resume(DrainNow())
+
+    def _resume(self, result: PassResult | DrainNow | None) -> None:
         try:
-            self._pass = self._loop.send(result)
+            self._pass = self._loop.throw(result) if isinstance(result, DrainNow) else self._loop.send(result)
         except StopIteration as stop:
             if stop.value is None:
                 raise RuntimeError(

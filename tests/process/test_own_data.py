@@ -3,9 +3,11 @@
 import signal
 import textwrap
 
+import psutil
 import pytest
 import torch
 
+from scripts.testbed.launched_run import process_of_rank
 from tests.support.event_logs import check_invariants, named
 from tests.support.whole_runs import as_flags
 
@@ -163,3 +165,32 @@ def test_a_restarted_script_makes_its_first_pass_while_its_peer_trains_on(launch
 
     assert run.wait(END_S) == 130, run.tail()
     assert len(named(run, "failure_detected")) == 1
+
+
+@pytest.mark.slow
+def test_a_script_that_leaves_its_loop_at_a_preemption_is_drained_and_returns(launch, tmp_path):
+    script = write(
+        tmp_path,
+        """
+        import signal
+        warnings = []
+        signal.signal(signal.SIGTERM, lambda *_: warnings.append(1))
+        with elastic_train.join(model, optimizer) as run:
+            for batch in run.batches(torch.utils.data.DataLoader(rows, 7)):
+                (loss := loss_of(model, batch)).backward()
+                run.step(loss)
+                if warnings:
+                    break
+        batches = itertools.cycle(rows.split(7))
+        train_plainly([next(batches), next(batches)] for _ in range(run.steps))
+        torch.save([model.state_dict(), plain.state_dict()], sys.argv[1])
+        """,
+    )
+    settings = {**PACED, "training.steps": 150, "orchestrator.replicas": 2, "lighthouse.min_replicas": 2}
+    run = launch(script, *as_flags(settings), arguments=(str(tmp_path / "out.pt"),))
+    run.wait_for_event("sync_committed", END_S)
+    psutil.Process(process_of_rank(run.events(), 1, 0).pid).terminate()
+
+    assert run.wait(END_S) == 0, run.tail()
+    assert [failure["cause"] for failure in named(run, "failure_detected")] == ["preempted"]
+    torch.testing.assert_close(*torch.load(tmp_path / "out.pt"))
