@@ -14,6 +14,7 @@ import select
 import signal
 import socket
 import sys
+import traceback
 from importlib import import_module
 from typing import Any
 
@@ -50,7 +51,12 @@ def main() -> None:
     os.chdir(request["folder"])
     sys.argv[:] = request["command"]
     sys.path.insert(0, request["folder"])
-    ended.append(runpy.run_path(sys.argv[0], run_name="__main__"))
+    try:
+        ended.append(runpy.run_path(sys.argv[0], run_name="__main__"))
+    except Exception:
+        # The traceback is to be the end of the output. At a full exit, triton would add pages about its leaks.
+        traceback.print_exc()
+        os._exit(1)
 
 
 def _exit_quickly(ended: list[object]) -> None:
