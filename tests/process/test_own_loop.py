@@ -224,7 +224,7 @@ def test_diloco_heals_a_script_and_keeps_its_schedule_at_the_run_s_step(launch, 
     assert reply.returncode == 0, reply.stderr
     exported = load_file(tmp_path / "exported" / "model.safetensors")
     torch.testing.assert_close(exported, {name: saved["tensors"][name] for name in exported}, atol=0, rtol=0)
-    assert exported.keys() == saved["tensors"].keys() - {"calls", "average"}
+    assert exported.keys() == saved["tensors"].keys() - {"average"}
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ those, as a batch norm's, while a peer may be fetching the state of the last com
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -35,6 +35,7 @@ class SharedModel(nn.Module):
         self,
         model: nn.Module,
         outside: Sequence[torch.Tensor] = (),
+        teachers: Iterable[torch.Tensor] = (),
         *,
         passes: int = 1,
         as_release_0_4: bool = False,
@@ -42,6 +43,7 @@ class SharedModel(nn.Module):
         """
         Args:
             outside: parameters that the script trains beside the model.
+            teachers: frozen parameters that the script's state carries, and that are therefore left out.
             passes: of one slot in a step.
             as_release_0_4: whether all shared buffers take the mean, and those that are not persistent are left alone.
         """
@@ -50,7 +52,8 @@ class SharedModel(nn.Module):
         """In a list, so that it is no child."""
         self._places: dict[str, Place] = {}
         self._copies: dict[str, torch.Tensor] = {}
-        self._frozen_hash: int | None = None
+        self._frozen_hashes: dict[str, int] = {}
+        self._teachers = dict.fromkeys(teachers)
         self._twins: dict[nn.Module, nn.Module] = {}
         self.extra_states: dict[str, nn.Module] = {}
         """The modules with ``get_extra_state``."""
@@ -98,7 +101,7 @@ class SharedModel(nn.Module):
         return {name: live for name, place in self._places.items() if (live := place.live) is not None}
 
     def forget_frozen(self) -> None:
-        self._frozen_hash = None
+        self._frozen_hashes = {}
 
     def check_constants(self) -> None:
         """Raise ConfigError if the script has changed what no replica gets, since the last call.
@@ -116,13 +119,16 @@ class SharedModel(nn.Module):
                     f"the script changes the buffer {name}, which is sparse, quantized or sharded, so that the "
                     "replicas cannot keep it equal: make it a plain tensor"
                 )
-        before = self._frozen_hash
-        self._frozen_hash = hash_tensors({name: local(p.detach()).reshape(-1)[:_SAMPLED] for name, p in self._frozen})
-        if before not in (None, self._frozen_hash):
+        before, self._frozen_hashes = self._frozen_hashes, _sampled_hashes(dict(self._frozen))
+        if changed := [name for name, value in before.items() if value != self._frozen_hashes[name]]:
             raise ConfigError(
-                "the script changes parameters that need no gradient, which a restarted replica would not get: keep "
-                "such a module, like an EMA teacher, out of the model, and pass it in join's state"
+                f"the script changes parameters that need no gradient, such as {changed[0].removeprefix(MODULE)}, "
+                "which a restarted replica would not get: pass their module, like an EMA teacher, in join's state too, "
+                "and change it under `if run.step(loss):`"
             )
+
+    def hash_teachers(self) -> dict[str, int]:
+        return _sampled_hashes({str(number): parameter for number, parameter in enumerate(self._teachers)})
 
     def _persistent_buffers(self) -> set[str]:
         modules = self._original[0].named_modules()
@@ -137,7 +143,8 @@ class SharedModel(nn.Module):
             return self._twins.setdefault(module, self._twin_of(inner, path))
         twin = self._twins[module] = nn.Module()
         for name, parameter in module.named_parameters(recurse=False, remove_duplicate=False):
-            twin._parameters[name] = _checked(parameter, path + name)
+            if parameter not in self._teachers:
+                twin._parameters[name] = _checked(parameter, path + name)
         for name, buffer in module._buffers.items():
             place = self._places[path + name] = Place(module, name)
             is_dense = buffer is not None and buffer.layout == torch.strided and not buffer.is_meta
@@ -158,6 +165,11 @@ def _unwrapped(module: Any) -> nn.Module:
         return _unwrapped(module.module)
     wrapped = (child for name, child in module.named_children() if name == "_orig_mod" or not canonical_fqn(name))
     return next(map(_unwrapped, wrapped), module)
+
+
+def _sampled_hashes(tensors: Mapping[str, torch.Tensor]) -> dict[str, int]:
+    samples = {name: local(tensor.detach()).reshape(-1)[:_SAMPLED].cpu() for name, tensor in tensors.items()}
+    return {name: hash_tensors({name: sample}) for name, sample in samples.items()}
 
 
 def _checked(parameter: Any, name: str) -> Any:

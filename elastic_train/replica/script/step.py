@@ -68,7 +68,8 @@ class ScriptStep:
         self.passes, self.divisible_rows = data.passes, data.divisible_rows
         self._ranks = group.ranks if group else 1
         outside = parameters_outside(model, optimizers, self._ranks)
-        self.model = SharedModel(model, outside, passes=self.passes, as_release_0_4=as_release_0_4)
+        teachers = [] if as_release_0_4 else _teachers(model, state.values())
+        self.model = SharedModel(model, outside, teachers, passes=self.passes, as_release_0_4=as_release_0_4)
         self.optimizers = ScriptOptimizers(optimizers, self.model)
         self._ddp = [each for each in model.modules() if isinstance(each, nn.parallel.DistributedDataParallel)]
         self.changes_finished_gradients = any(map(averages_each_pass, self._ddp))
@@ -111,6 +112,8 @@ class ScriptStep:
         """The sum of what those passes have left of them."""
         self._statistics_group = None if as_release_0_4 else group
         """The ranks that share them."""
+        self._teacher_hashes: dict[str, int] = {}
+        """From the beginning of the running pass, if that is checked."""
         self._slot: int | None = None
         """Of the running pass."""
         self._own_settings: list[float] | None = None
@@ -135,6 +138,7 @@ class ScriptStep:
         # Ever more rarely, as it waits for the device.
         if step.bit_count() == 1:
             model.check_constants()
+            self._teacher_hashes = model.hash_teachers()
         # With DiLoCo a replica that is slow or has just joined skips steps. Its schedule must not stay behind for that.
         if 0 < self._steps_told < step - 1:
             for schedule in [each for each in self._schedules if each.last_epoch == self._steps_told]:
@@ -160,6 +164,12 @@ class ScriptStep:
         may_clip = self._may_clip_batches or (self._is_alone and self.passes == weight == 1)
         if self.optimizers.clipping_mistake and not may_clip:
             raise ConfigError(self.optimizers.clipping_mistake)
+        hashes, self._teacher_hashes = self._teacher_hashes, {}
+        if hashes and hashes != self.model.hash_teachers():
+            raise ConfigError(
+                "the script changes a frozen module of its state with each batch, and a replica may get any number of "
+                "those in a step: change it under `if run.step(loss):`"
+            )
         self.gradients.add_back(may_be_replaced=self.changes_finished_gradients)
         if not self._is_alone:
             self._own_settings = self.optimizers.settings()
@@ -182,6 +192,7 @@ class ScriptStep:
 
     def discard_pass(self) -> None:
         """Undo a pass that belongs to no step."""
+        self._teacher_hashes = {}
         self.gradients.drop()
         self.model.other_buffers.wake()
         self.model.write_buffers()
@@ -319,6 +330,13 @@ class ScriptStep:
     def _share_buffers(self) -> None:
         self.model.statistics.read()
         self.model.other_buffers.share()
+
+
+def _teachers(model: nn.Module, state: Iterable[Any]) -> list[nn.Parameter]:
+    """Return the parameters of the model's frozen parts that are in the state too, such as MoCo's key encoder."""
+    inside = set(model.parameters())
+    modules = (list(each.parameters()) for each in state if isinstance(each, nn.Module))
+    return [p for own in modules if not any(each.requires_grad for each in own) for p in own if p in inside]
 
 
 def _with_optimizer(values: Iterable[Any], depth: int = 3) -> Iterator[Any]:

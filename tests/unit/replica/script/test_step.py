@@ -10,6 +10,7 @@ from torch import nn
 from elastic_train.config import ConfigError
 from elastic_train.diloco.gradients.model_state import WHOLE, ModelState
 from elastic_train.diloco.gradients.shares import MicroBatch
+from elastic_train.diloco.model_tensors import frozen_parameters
 from elastic_train.replica.script.state import ScriptState
 from elastic_train.replica.script.step import ScriptStep
 from tests.support import buffer_zoo
@@ -238,6 +239,28 @@ def test_a_temperature_outside_the_model_is_trained_and_healed():
     joiner.heal_from(donor)
 
     assert healed.item() == trained.item() != 1
+
+
+def test_a_teacher_inside_the_model_is_carried_as_state_and_must_not_change_in_a_pass():
+    def script():
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(1, 1), nn.Linear(1, 1).requires_grad_(False))
+        return Replica(model, torch.optim.SGD(model[0].parameters(), 0.1), state={"teacher": model[1]})
+
+    def follow(model, *_):
+        model[1].weight.data = (model[1].weight + model[0].weight) / 2
+
+    donor, joiner = script(), script()
+    for step in (1, 2, 3):
+        make_step(step, torch.ones(1, 1, 1), {donor: [0]}, follow)
+
+    joiner.heal_from(donor)
+
+    torch.testing.assert_close(joiner.model.state_dict(), donor.model.state_dict(), rtol=0, atol=0)
+    assert not frozen_parameters(joiner.parts.model)
+    donor.model.register_forward_pre_hook(follow)
+    with pytest.raises(ConfigError, match="changes a frozen module of its state with each batch"):
+        make_step(4, torch.ones(1, 1, 1), {donor: [0]})
 
 
 def test_lbfgs_is_refused():
