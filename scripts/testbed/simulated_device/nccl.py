@@ -31,20 +31,22 @@ class Work(dist.Work):
         super().__init__()
         self._works, self._results = works, results
         self._outputs = [output for output, _ in results]
-        self._launched = torch.cuda.current_stream().record_event() if results else None
+        self._device = next((output.device for output in self._outputs if output.is_cuda), None)
+        """NCCL works on its tensors' device, whichever the thread has selected."""
+        self._launched = torch.cuda.current_stream(self._device).record_event() if results else None
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         works, results, self._works, self._results = self._works, self._results, (), ()
         for work in works:
             work.wait()
         if self._launched is not None:
-            torch.cuda.current_stream().wait_event(self._launched)
+            torch.cuda.current_stream(self._device).wait_event(self._launched)
         with hidden():
             for output, result in results:
                 output.data.copy_(result.reshape(output.shape).pin_memory(), non_blocking=True)
         if results:
             # A second stream that waits must get the results too.
-            self._launched = torch.cuda.current_stream().record_event()
+            self._launched = torch.cuda.current_stream(self._device).record_event()
         return True
 
     def is_completed(self) -> bool:
@@ -52,7 +54,7 @@ class Work(dist.Work):
 
     def get_future(self) -> torch.futures.Future[list[Tensor]]:
         """For DDP. It blocks until gloo is done, but a stream has the results only once it has waited for this."""
-        device = torch.device("cuda", torch.cuda.current_device())
+        device = self._device or torch.device("cuda", torch.cuda.current_device())
         future: torch.futures.Future[list[Tensor]] = torch.futures.Future(devices=[device])
         with torch.cuda.stream(_own_stream(device)):
             self.wait()
