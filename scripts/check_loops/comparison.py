@@ -39,7 +39,9 @@ class Comparison:
 def compare(found: Path, expected: Path, disturbed: Sequence[Path]) -> Comparison:
     """Compare two folders. ``disturbed`` are those of the further plain loops."""
     comparison = Comparison()
-    for name in sorted({path.name for folder in (found, expected) for path in folder.iterdir()}):
+    names = {path.name for folder in (found, expected) for path in folder.iterdir()}
+    # The first differences should be the earliest: those of a stage's end, and then those of the results.
+    for name in sorted(names, key=lambda name: (not name.startswith(("after_stage", "results")), name)):
         if not (expected / name).exists():
             comparison.differences.append(f"{name}: only the launched script has written it")
         elif not (found / name).exists():

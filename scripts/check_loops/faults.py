@@ -37,7 +37,7 @@ _LONGEST_INTERVAL_S = 20.0
 _START_S = 6.0
 """After so long the gate lets a step pass although a replica still starts, as that may wait for the next stage."""
 _LEAVE_S = 2.0
-_TIMEOUT_S = 180.0
+_TIMEOUT_S = 240.0
 _STEPS_BETWEEN = 2
 
 

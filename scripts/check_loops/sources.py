@@ -89,7 +89,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 mesh = init_device_mesh("cpu", (RANKS,))
-fully_shard(model.second, mesh=mesh)
+fully_shard(model.first, mesh=mesh)
 fully_shard(model, mesh=mesh)
 """
 

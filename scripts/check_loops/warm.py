@@ -33,6 +33,7 @@ _ENVIRONMENT = {
 _OF_CONTROLLERS = ("elastic_train.cli", "elastic_train.orchestrator.run", "unittest.mock", "numpy")
 _OF_PLAIN_LOOPS = ("torch._dynamo",)
 _READY_S, _POLL_S = 300.0, 0.05
+_LAST_LINES = 4
 
 
 class Program:
@@ -70,8 +71,8 @@ class Program:
             with suppress(psutil.NoSuchProcess):
                 self._process.terminate()
 
-    def last_lines(self, count: int = 8) -> list[str]:
-        return self._output.read_text(errors="replace").splitlines()[-count:]
+    def last_lines(self) -> list[str]:
+        return self._output.read_text(errors="replace").splitlines()[-_LAST_LINES:]
 
 
 class WarmServer:
