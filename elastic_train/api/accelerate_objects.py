@@ -6,6 +6,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
+from unittest.mock import patch
 
 
 def unwrapped(value: Any) -> Any:
@@ -14,20 +15,21 @@ def unwrapped(value: Any) -> Any:
     return value if inner is None else unwrapped(getattr(value, inner))
 
 
-@contextmanager
-def taking_over_accumulation() -> Iterator[int]:
-    """Yield the batches of a step that the script has given accelerate, which meanwhile takes each for a whole step.
-
-    It would else divide each loss by that number, and decide by its own count of batches when DDP averages and when a
-    schedule steps. But a survivor trains more batches in a step.
-    """
+def accumulation_steps() -> int:
+    """Return the batches of a step that the script has given accelerate; 1 without that."""
     module = sys.modules.get("accelerate.state")
-    if module is None or (batches := module.GradientState().num_steps) == 1:
-        yield 1
+    return 1 if module is None else int(module.GradientState().num_steps)
+
+
+@contextmanager
+def taking_over_accumulation() -> Iterator[None]:
+    """Let accelerate take each batch for a whole step.
+
+    It would else divide each loss by ``accumulation_steps``, and decide by its own count of batches when DDP averages
+    and when a schedule steps. But a survivor trains more batches in a step.
+    """
+    if accumulation_steps() == 1:
+        yield
         return
-    settings = module.GradientState().plugin_kwargs
-    settings["num_steps"] = 1
-    try:
-        yield batches
-    finally:
-        settings["num_steps"] = batches
+    with patch.dict(sys.modules["accelerate.state"].GradientState().plugin_kwargs, num_steps=1):
+        yield

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import operator
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -15,7 +16,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from elastic_train import runtime
-from elastic_train.api.accelerate_objects import taking_over_accumulation, unwrapped
+from elastic_train.api.accelerate_objects import accumulation_steps, taking_over_accumulation, unwrapped
 from elastic_train.api.alone import LoopAlone
 from elastic_train.config import ConfigError
 from elastic_train.config.script import reads_own_dataset
@@ -51,6 +52,7 @@ def join(
     clip: float | None = None,
     evaluate: Callable[[], float | torch.Tensor] | None = None,
     steps: int | None = None,
+    epochs: float | None = None,
 ) -> ScriptRun:
     """Make a training loop part of the run that ``elastic-train launch`` has started. Experimental.
 
@@ -74,7 +76,8 @@ def join(
         clip: the largest norm of a step's gradient, after the average.
         evaluate: returns the held-out loss of ``model``. One replica calls it every ``validation.freq`` steps, with the
             shared weights, in eval mode and without gradients. Alone it is called after the last step.
-        steps: the length of this stage, unless ``launch`` is given ``--training.steps``; None: one epoch.
+        steps: the length of this stage, unless ``launch`` is given ``--training.steps``.
+        epochs: that length in epochs, in place of ``steps``. With neither it is one epoch.
 
     Raises:
         ConfigError: an argument is of the wrong kind.
@@ -84,8 +87,11 @@ def join(
         raise ConfigError("join takes a torch.nn.Module, and then its optimizer or a list of them")
     if clip is not None and not clip > 0:
         raise ConfigError(f"clip is {clip}: give a norm above 0, or None")
+    if epochs is not None and not (steps is None and 0 < epochs < math.inf):
+        raise ConfigError(f"epochs is {epochs}: give a number above 0, and leave out steps")
     length = None if steps is None else _count("steps", steps)
-    return ScriptRun(model, optimizers, state if isinstance(state, dict) else dict(state or {}), clip, evaluate, length)
+    state = state if isinstance(state, dict) else dict(state or {})
+    return ScriptRun(model, optimizers, state, clip, evaluate, length, epochs)
 
 
 class ScriptRun:
@@ -99,16 +105,18 @@ class ScriptRun:
         clip: float | None,
         evaluate: Callable[[], float | torch.Tensor] | None,
         steps: int | None,
+        epochs: float | None,
     ) -> None:
         self.state = state
-        """As given to ``join``. More can be added until ``batches`` is called, such as a schedule for ``steps``."""
+        """As given to ``join``. More can be added before the first batch, such as a schedule for ``steps``."""
         self._model = model
         self._optimizers = optimizers
         self._clip = clip
         self._evaluate = evaluate
         self._seed = torch.initial_seed()
         self._thread = _launched_thread()
-        self._own_length = steps
+        self._own_length, self._epochs = steps, epochs
+        self._has_batches = False
         self._length = (self._thread and self._thread.given_steps) or steps
         self._first_step = 0
         """The run's step after which this stage begins."""
@@ -138,7 +146,7 @@ class ScriptRun:
 
     @property
     def steps(self) -> int | None:
-        """The length of this stage. It is None until ``batches``, unless ``join`` or ``launch`` was given one."""
+        """The length of this stage. One in epochs is None until ``batches`` was called."""
         return self._length if self._trainer is None else self._trainer.context.schedule.steps - self._first_step
 
     @property
@@ -206,20 +214,17 @@ class ScriptRun:
         Raises:
             ConfigError: the script cannot be part of the run, or breaks a rule of the loop.
         """
-        if self._parts is not None:
+        if self._has_batches:
             raise ConfigError("run.batches goes on to the end of the run: remove the loop over epochs around it")
-        self._default_device = torch.get_default_device()
+        self._has_batches, self._default_device = True, torch.get_default_device()
         rows = None if batch_size is None else _count("batch_size", batch_size)
         given = self._given(dataset, rows, collate_fn, _count("num_workers", num_workers, least=0))
-        with taking_over_accumulation() as of_accelerate:
-            passes = of_accelerate if accumulate is None else _count("accumulate", accumulate)
-            with closing(self._open(given, rows, passes, _count("repeat", repeat))) as data:
-                with self._on_host():
-                    parts = self._begin(given, data)
-                if not self._has_ended:
-                    with parts.optimizers.reserved(self._model):
-                        yield from self._hand_out(parts)
-        self._end()
+        passes = accumulation_steps() if accumulate is None else _count("accumulate", accumulate)
+        data = self._open(given, rows, passes, _count("repeat", repeat))
+        if data.samples and (self._epochs or not self._length):
+            self._own_length = math.ceil((self._epochs or 1) * data.samples / data.step_places) * data.shape.repeat
+            self._length = self._length or self._own_length
+        return self._train(given, data)
 
     def step(self, loss: torch.Tensor, weight: int | torch.Tensor = 1) -> bool:
         """Take a batch's gradients, in place of ``optimizer.step()`` and ``zero_grad()``.
@@ -292,9 +297,9 @@ class ScriptRun:
     ) -> None:
         if error is None:
             self._end_after_break()
-        elif self._data and self._pass and self._places and self._steps and self._steps.is_pending:
+        elif self._data and self._pass and self._steps and self._steps.is_pending and kind is not ConfigError:
             # The batch may be the cause, and would then end each replica that takes it over.
-            read_monitor.current().report_reading(self._data.record_at(self._places))
+            read_monitor.current().report_reading(self._data.record_at(self._places) if self._places else "")
 
     @property
     def _is_of_release_0_4(self) -> bool:
@@ -342,9 +347,8 @@ class ScriptRun:
     def _begin(self, given: GivenData | None, data: ScriptData) -> ScriptStep:
         """Build this stage's loop. If the run has finished the stage, load what that has left instead."""
         thread, objects = self._thread, _carried(self.state, given)
-        if self._length is None and not data.samples:
+        if self._length is None:
             raise ConfigError("the data of run.batches has no length, so an epoch has none: give join its steps")
-        self._length = self._length or -(-data.samples // data.step_places) * data.shape.repeat
         finished = None if thread is None else thread.enter_stage(self._length)
         self._parts = parts = ScriptStep(
             self._model,
@@ -384,7 +388,7 @@ class ScriptRun:
         evaluate = self._evaluate and self._evaluate_as_the_script
         self._trainer = ScriptTrainer(thread.services, self._group, self._model, parts, state, evaluate)
         if self._own_length not in (None, self._length):
-            self._trainer.note(f"--training.steps {self._length} replaces the script's steps={self._own_length}")
+            self._trainer.note(f"--training.steps {self._length} replaces the script's own {self._own_length} steps")
         return parts
 
     def _evaluate_as_the_script(self) -> float | torch.Tensor:
@@ -409,6 +413,15 @@ class ScriptRun:
         self._is_warming_up, self._fixed_step = False, None
 
     # -- the loop
+
+    def _train(self, given: GivenData | None, data: ScriptData) -> Iterator[Any]:
+        with closing(data), taking_over_accumulation():
+            with self._on_host():
+                parts = self._begin(given, data)
+            if not self._has_ended:
+                with parts.optimizers.reserved(self._model):
+                    yield from self._hand_out(parts)
+        self._end()
 
     def _hand_out(self, parts: ScriptStep) -> Iterator[Any]:
         trainer = self._trainer

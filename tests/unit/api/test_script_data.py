@@ -62,12 +62,14 @@ def plain_batches(loader):
         yield from ((epoch, batch.tolist()) for batch in loader)
 
 
-def train(data, steps, on_batch, **options):
+def train(data, steps, on_batch, epochs=None, **options):
     model = nn.Linear(1, 1)
     torch.manual_seed(0)
     random.seed(0)
-    with elastic_train.join(model, torch.optim.SGD(model.parameters(), 0.0), steps=steps) as run:
-        for batch in run.batches(data, **options):
+    with elastic_train.join(model, torch.optim.SGD(model.parameters(), 0.0), steps=steps, epochs=epochs) as run:
+        batches = run.batches(data, **options)
+        assert run.steps is not None
+        for batch in batches:
             on_batch(run, batch)
             (loss := nn.functional.dropout(model(batch)).mean()).backward()
             run.step(loss)
@@ -85,10 +87,11 @@ def test_a_loader_keeps_its_batches_and_their_order_through_its_epochs(name):
     assert seen == expected
 
 
-def test_a_loader_s_stage_has_one_epoch_by_default():
-    run = train(DataLoader(ROWS, 4), None, lambda *_: None, accumulate=2)
+@pytest.mark.parametrize(("epochs", "expected"), [(None, (3, 1, 24)), (2.5, (8, 2, 64))])
+def test_a_stage_s_length_may_be_in_epochs(epochs, expected):
+    run = train(DataLoader(ROWS, 4), None, lambda *_: None, epochs, accumulate=2)
 
-    assert (run.steps, run.epoch, run.samples) == (3, 1, 24)
+    assert (run.steps, run.epoch, run.samples) == expected
 
 
 @pytest.mark.parametrize("data", [ROWS, DataLoader(ROWS, 4, shuffle=True)], ids=["dataset", "loader"])
