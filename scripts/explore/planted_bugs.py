@@ -214,6 +214,14 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
         Change("orchestrator.auto_resume.take_job", "job_run.previous or job_run.resume", "None"),
     ),
     "a_finished_run_goes_on": (Change("orchestrator.auto_resume.plan_job_run", "in job_run.earlier", "in ()"),),
+    # Stages.
+    "a_stage_s_checkpoint_is_pruned": (
+        Change("replica.checkpoint.retention.prune", "step not in needed_steps", "True"),
+    ),
+    "a_stage_loads_the_one_before": (Change("replica.stage.Stage.has_written", "==", "<="),),
+    "a_second_loop_ends_the_script": (
+        Change("orchestrator.stages.Stages.conclude", "end is ScriptEnd.EXITED", "True"),
+    ),
     # Going back.
     "a_loss_is_positive": (Change("run_state.usual_loss.UsualLoss.at.__func__", "abs(level)", "level"),),
     "noise_about_zero_is_a_spike": (Change("run_state.usual_loss.usual_before_spike", "_noise_margin(losses)", "0.0"),),

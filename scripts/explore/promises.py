@@ -13,6 +13,8 @@ import numpy as np
 from elastic_train.data.skips import DataSkip
 from elastic_train.diloco.engine import Sync, SyncKind
 from elastic_train.diloco.revision import LiveConfig, Revision
+from elastic_train.replica.incarnation import Incarnation
+from elastic_train.replica.stage import Stage
 from elastic_train.replica.training_state import moments
 from scripts.explore.kernel import KERNEL
 from scripts.explore.ranks import Rank
@@ -58,6 +60,7 @@ class State:
     number: int
     shard: int
     """The rank with compression, and else 0. An attempt that fails on one rank costs only its error feedback."""
+    stage: Stage
     outer_step: int
     counted: tuple[int, ...]
     """The samples that the positions count, by shard."""
@@ -242,8 +245,10 @@ class Promises:
         is_new = key not in self._states
         if is_new:
             self._states[key] = self._new_state(
-                shard, key[1], counted, rank.incarnation.skips, rows, matrices, before if is_commit else None
+                shard, key[1], counted, rank.incarnation, rows, matrices, before if is_commit else None
             )
+        if self._states[key].stage.number != rank.incarnation.stage.number:
+            raise Broken("stages", f"{replica} has {self._states[key]}, which is of another stage")
         if not replica.states and replica.caught_up_at is None:
             replica.caught_up_at = self._caught_up_with(self._states[key])
         state = replica.states[rank.number] = self._states[key]
@@ -276,7 +281,7 @@ class Promises:
         averaged = steps if is_all else min(steps, self._settings.gradient_steps)
         # DiLoCo's replicas differ in the steps that they have made. Their moments show those, unless they were reset.
         expected = np.maximum(next(iter(moments(state.optimizers).values())).numpy(), heard > 0)
-        expected[:HALF], expected[1 : averaged + 1] = 0, 1
+        expected[:HALF], expected[rank.incarnation.stage.first_step + 1 : averaged + 1] = 0, 1
         if len(wrong := (heard != expected).nonzero()[0]):
             raise Broken("script_state", f"replica {rank} has a script whose state errs in {wrong} after step {steps}")
 
@@ -390,16 +395,19 @@ class Promises:
         shard: int,
         outer_step: int,
         counted: tuple[int, ...],
-        skips: tuple[DataSkip, ...],
+        incarnation: Incarnation,
         rows: np.ndarray,
         matrices: np.ndarray,
         parent: State | None,
     ) -> State:
         # A joiner that follows averaged gradients may complete a step before any participant does.
-        parent = parent or next(self._possible_parents(shard, outer_step, counted, skips), None)
+        stage, skips = incarnation.stage, incarnation.skips
+        parents = self._possible_parents(shard, outer_step, counted, skips)
+        parent = parent or next((state for state in parents if state.stage.number == stage.number), None)
         state = State(
             number=len(self._states),
             shard=shard,
+            stage=stage,
             outer_step=outer_step,
             counted=counted,
             skips=skips,
@@ -428,6 +436,8 @@ class Promises:
     def _check_one_model(self, replica: Replica, state: State) -> None:
         for other in self.replicas.values():
             held = other.held if other is not replica and other.is_in_the_run else None
+            if held is not None and held.stage.number < state.stage.number:
+                continue
             if held is not None and held.shard != state.shard:
                 held = other.states[state.shard]
             if held is not None and not (state.descends_from(held) or held.descends_from(state)):
@@ -489,7 +499,8 @@ class Promises:
             raise Broken("as_without_faults", f"{state} is not what plain SGD makes of its samples")
         readers = settings.replicas * settings.ranks
         by_reader = {sum(state.counted[reader::readers]) for reader in range(readers)}
-        if settings.averages_gradients(state.outer_step) and not self.may_shrink and by_reader != {steps}:
+        is_fixed = settings.averages_gradients(state.outer_step) and not self.may_shrink
+        if is_fixed and by_reader != {steps - state.stage.first_step}:
             raise Broken("as_without_faults", f"{state} has other samples than a run without faults: {state.counted}")
 
     def _check_damage(self, replica: Replica, state: State) -> None:

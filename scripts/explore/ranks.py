@@ -5,24 +5,30 @@ from __future__ import annotations
 import operator
 import traceback
 from collections.abc import Callable
+from copy import copy
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any, ClassVar, Protocol
 
 import torch
 
+from elastic_train.config.script import with_steps
+from elastic_train.config.torchtitan_schema import OPEN_LENGTH
 from elastic_train.diloco.engine import Passes, Sync
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.events import Record
 from elastic_train.replica.drain_request import DrainRequest
+from elastic_train.replica.engines.builder import EngineBuilder
 from elastic_train.replica.engines.factory import make_engine_builder
 from elastic_train.replica.fault_injection import FaultPlan
-from elastic_train.replica.health.heartbeat import Heartbeat
-from elastic_train.replica.incarnation import Incarnation, TrainEnd
+from elastic_train.replica.health.heartbeat import Heartbeat, Phase
+from elastic_train.replica.incarnation import Incarnation, ScriptEnd, TrainEnd
 from elastic_train.replica.loop import TrainingLoop
 from elastic_train.replica.rank_services import RankServices
 from elastic_train.replica.trainer_actor import PreparedRank, TrainerActor
 from elastic_train.runtime import LONGEST_PAUSE_S
 from scripts.explore.kernel import KERNEL
+from scripts.explore.schedule import Settings
 from scripts.explore.stand_ins.actors import ActorProcess, this_process
 from scripts.explore.stand_ins.collectives import DISTRIBUTED, connect_store, open_store
 from scripts.explore.stand_ins.hosts import SegmentEvents
@@ -37,6 +43,7 @@ class Observer(Protocol):
     """What the world learns of its ranks, and tells them."""
 
     batches: Batches
+    settings: Settings
 
     def on_rank(self, rank: Rank) -> None: ...
 
@@ -49,6 +56,9 @@ class Observer(Protocol):
 
     def on_concluded(self, rank: Rank) -> None:
         """The rank's script has run its lines after the loop."""
+
+    def on_next_stage(self, rank: Rank, earlier: TrainingLoop | None) -> None:
+        """The rank's script begins a further stage, with the result of that loop, or else of the checkpoints."""
 
     def on_state_dropped(self, rank: Rank) -> None: ...
 
@@ -70,9 +80,17 @@ class Rank(TrainerActor):
     def __init__(self, incarnation: Incarnation, replica_actor: Any) -> None:
         super().__init__(incarnation, replica_actor)
         self.process = this_process()
-        self.incarnation = incarnation
         self.number = self._rank
         self.drain_request = current_request()
+        self._present = self
+        """As the world knows its present incarnation. Each further stage in this process has a copy of this object."""
+        self._appear_as(incarnation)
+
+    def __str__(self) -> str:
+        return f"{self.incarnation.slot}.{self.incarnation.number}" + f"/{self.number}" * bool(self.number)
+
+    def _appear_as(self, incarnation: Incarnation) -> None:
+        self.incarnation = incarnation
         self.loop: TrainingLoop | None = None
         self.faults = _Faults(self)
         self.in_next_pass: list[Callable[[], object]] = []
@@ -85,38 +103,62 @@ class Rank(TrainerActor):
         self.observer.on_rank(self)
         self.drain_request.on_request = self.on_must_leave
 
-    def __str__(self) -> str:
-        return f"{self.incarnation.slot}.{self.incarnation.number}" + f"/{self.number}" * bool(self.number)
-
     def _prepare(self) -> PreparedRank:
         return PreparedRank(port=open_store(self.incarnation.host).port if self.number == 0 else 0, archive="")
 
     def _build(self, port: int) -> None:
         incarnation, config, observer = self.incarnation, self.incarnation.config, self.observer
         events = _Events(self)
-        heartbeat = Heartbeat(incarnation.heartbeat_file(self.number))
+        self._heartbeat = Heartbeat(incarnation.heartbeat_file(self.number))
         builder = make_engine_builder(config.diloco)
         builder.prepare(incarnation, events)
         sleep(observer.build_s())
         store = connect_store(f"{incarnation.hosts[0]}:{port}", LONGEST_PAUSE_S)
         DISTRIBUTED.init_process_group(store, self.number, config.orchestrator.procs_per_replica)
-        replica_group = ReplicaGroup(LONGEST_PAUSE_S)
-        services = RankServices(
-            incarnation, self.number, events, _NO_METRICS, heartbeat, self.faults, self.drain_request, builder
-        )
-        context = services.make_context(_HOST, replica_group)
-        trainer = Trainer(context, observer.batches, observer.step_s, self._on_pass)
-        self.loop = _Loop(self, trainer, services)
-        self._trainer: Any = SimpleNamespace(loop=self.loop, close=self.loop.close, train_all=trainer.train_all)
         if config.job.script:
             self._script: Any = SimpleNamespace(
-                call=operator.call, conclude=self._conclude, traceback_of=lambda _: traceback.format_exc()
+                call=operator.call,
+                leave_loop=lambda: self._loop().release(),
+                conclude=lambda: self._present._conclude(),  # noqa: PLW0108
+                traceback_of=lambda _: traceback.format_exc(),
             )
+        self._trainer: Any = self._begin_stage(events, builder, None)
 
-    def _conclude(self) -> None:
+    def _build_next_stage(self) -> None:
+        earlier, self._present = self._loop(), copy(self)
+        self._present._appear_as(self._incarnation)
+        events, builder = _Events(self._present), make_engine_builder(self._incarnation.config.diloco)
+        builder.prepare(self._incarnation, events)
+        self._trainer = self._present._begin_stage(events, builder, earlier)
+
+    def _begin_stage(self, events: _Events, builder: EngineBuilder, earlier: TrainingLoop | None) -> SimpleNamespace:
+        """Build the loop, with a new model. ``earlier`` is that of the stage which this process has finished."""
+        incarnation, observer = self.incarnation, self.observer
+        if incarnation.stage.finished:
+            observer.on_next_stage(self, earlier)
+            observer.on_point(self, "next_stage")
+            sleep(observer.build_s())
+        self._heartbeat.record_progress(Phase.BUILD)
+        if incarnation.config.training.steps == OPEN_LENGTH:
+            config = with_steps(incarnation.config, incarnation.stage.first_step + observer.settings.steps)
+            incarnation = replace(incarnation, config=config)
+        services = RankServices(
+            incarnation, self.number, events, _NO_METRICS, self._heartbeat, self.faults, self.drain_request, builder
+        )
+        context = services.make_context(_HOST, ReplicaGroup(LONGEST_PAUSE_S))
+        trainer = Trainer(context, observer.batches, observer.step_s, self._on_pass)
+        self.loop = _Loop(self, trainer, services)
+        if incarnation.config.job.script and self.number == 0:
+            plan = {"stage": incarnation.stage.number, "steps": context.schedule.steps, "tokens": 0, "step_tokens": 0}
+            events.emit("script_joined", **plan, batch_size=1, accumulate=1)
+        return SimpleNamespace(loop=self.loop, close=self.loop.close, train_all=trainer.train_all)
+
+    def _conclude(self) -> ScriptEnd:
         self.observer.on_point(self, "conclude")
         sleep(self.observer.step_s())
         self.observer.on_concluded(self)
+        is_last = self.incarnation.stage.number == self.observer.settings.stages
+        return ScriptEnd.EXITED if is_last else ScriptEnd.NEXT_STAGE
 
     def _on_pass(self) -> None:
         self.observer.on_pass(self)

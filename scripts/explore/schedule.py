@@ -11,6 +11,7 @@ from typing import Any
 
 from elastic_train.config import RunConfig
 from elastic_train.config.load import load_config
+from elastic_train.config.torchtitan_schema import OPEN_LENGTH
 from elastic_train.orchestrator.saves import LONGEST_UNSAVED_S
 from scripts.testbed.launched_run import ROOT
 
@@ -36,6 +37,8 @@ SHORT_TIMEOUTS = {
 _LOSSES = ((0.0, 0.0), (0.0, 1.0), (1.0, 0.0), (-2.5, 0.0), (-2.5, 0.01), (1e-12, 0.0), (1e30, 1e28), (-1e30, 0.0))
 """Each with its noise."""
 _POISONED_SYNCS = 18
+_STAGED = (3, 4, 6, 15)
+"""The remainders by 17 of the seeds whose scripts have several stages."""
 _STEPS_OF_A_MOVE = 14
 """That a run needs for a successor to start, to follow averaged gradients, and to train."""
 
@@ -115,7 +118,9 @@ SYNC_POINTS = ("step", "quorum", "reduce", "vote", "voted", "answered", "commit"
 """The product's fault points, and the moments at which a vote is on its way, and at which its answer has come."""
 HEAL_POINTS = ("heal_started", "confirm", "heal_finished")
 """Two events, and the moment at which a state has arrived."""
-POINTS = (*SYNC_POINTS, *HEAL_POINTS, "fenced", "run_changed", "prefetch_started", "conclude")
+STAGE_POINTS = ("conclude", "next_stage", "script_joined")
+"""A script goes on after its loop, comes to a further stage, and is ready for one."""
+POINTS = (*SYNC_POINTS, *HEAL_POINTS, "fenced", "run_changed", "prefetch_started", *STAGE_POINTS)
 SPAWN = "spawn"
 """The point at which any process of the run starts."""
 
@@ -181,6 +186,10 @@ class Settings:
     standby: bool = False
     has_frozen: bool = False
     has_script: bool = False
+    stages: int = 1
+    """Of the script, each with ``steps``."""
+    has_open_length: bool = False
+    """Whether only the script knows these."""
     auto_resume: bool = False
     """Whether the user repeats ``run --auto_resume``, which may be killed while it starts."""
     poison: range = range(0)
@@ -224,7 +233,7 @@ class Settings:
             scheduler=replace(config.scheduler, kind="ssh" if self.hosts else "local", cool_down_s=0.5, hosts=hosts),
             training=replace(
                 training,
-                steps=self.steps,
+                steps=OPEN_LENGTH if self.has_open_length else self.steps,
                 seq_len=1,
                 local_batch_size=1,
                 dataloader=replace(training.dataloader, virtual_shards=2 * readers + self.room * self.ranks),
@@ -288,6 +297,26 @@ def default_merge_alpha() -> float:
 
 
 def draw(seed: int) -> Schedule:
+    schedule = _draw_one_stage(seed)
+    # Poison in several stages of DiLoCo would take more weights than a row has.
+    has_room = not schedule.settings.poison or schedule.settings.gradient_steps
+    return _with_stages(schedule) if schedule.settings.has_script and seed % 17 in _STAGED and has_room else schedule
+
+
+def _with_stages(schedule: Schedule) -> Schedule:
+    """Give a script further stages, with some of the faults, and more faults between two of them."""
+    chance, faults = random.Random(-schedule.seed), list[Fault]()
+    stages = 2 if schedule.settings.poison else chance.choice((2, 2, 3))
+    settings = replace(schedule.settings, stages=stages, has_open_length=chance.random() < 0.5)
+    for fault in schedule.faults:
+        later = chance.randrange(stages) * settings.outer_steps
+        faults.append(fault if fault.outer_step is None else replace(fault, outer_step=fault.outer_step + later))
+    if not any(fault.kind in SUSPENSIONS or fault.kind is Kind.PAUSE_CONTROLLER for fault in faults):
+        faults += _FaultDrawer(chance, settings).draw_between_stages()
+    return Schedule(schedule.seed, settings, tuple(faults))
+
+
+def _draw_one_stage(seed: int) -> Schedule:
     chance = random.Random(seed)
     # By the seed itself, which leaves the other draws of every seed as they are.
     settings = replace(_draw_settings(chance), has_frozen=seed % 5 == 1, has_script=seed % 11 > 7)
@@ -484,6 +513,21 @@ class _FaultDrawer:
                 slot = watched if chance.random() < 0.5 else chance.choice(replicas)
                 more = chance.choice((*kinds, Kind.SLOW, Kind.KILL_LIGHTHOUSE))
                 yield self._fault(more, slot, point=point, watched=watched if point else 0)
+
+    def draw_between_stages(self) -> Iterator[Fault]:
+        """Draw faults from a stage's last commit to the first of the next, of one replica or of all."""
+        chance, settings = self._chance, self._settings
+        kinds = [kind for kind in (*self._kinds, Kind.INTERRUPT, Kind.KILL_ACTOR) if kind not in BAD_UPDATES]
+        if settings.grace_s and chance.random() < 0.5:
+            # It is left behind, and still trains when the others have finished.
+            slot, at = chance.choice(self._slots), settings.outer_steps - 1
+            yield self._fault(Kind.SLOW, slot, point="step", outer_step=at, seconds=settings.grace_s * 4)
+        for _ in range(chance.choice((0, 1, 1, 2))):
+            point, kind = chance.choice((*STAGE_POINTS, "")), chance.choice(kinds)
+            slots = self._slots if chance.random() < 0.3 else [chance.choice(self._slots)]
+            delay_s = 0.0 if point else round(chance.random() * 0.6, 3)
+            for slot in slots:
+                yield self._fault(kind, slot, point=point, outer_step=settings.outer_steps, delay_s=delay_s)
 
     def draw_commands(self) -> Iterator[Fault]:
         """Draw kills of the controller, and second commands, also while the first controller cannot renew its lock."""

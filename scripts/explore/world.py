@@ -38,6 +38,8 @@ from elastic_train.orchestrator.scheduler.local import LocalScheduler
 from elastic_train.orchestrator.slot import ReplicaSlot
 from elastic_train.replica.checkpoint.manifest_file import CorruptCheckpoint
 from elastic_train.replica.checkpoint.storage import Checkpoint, checkpoints_in, inspect, step_folders
+from elastic_train.replica.loop import TrainingLoop
+from elastic_train.replica.stage import Stage, find_stage
 from elastic_train.storage.line_file import encode_line
 from scripts.explore.commands import Commands, Start
 from scripts.explore.faults import FaultInjector
@@ -63,7 +65,7 @@ from scripts.explore.stand_ins.actors import ActorProcess
 from scripts.explore.stand_ins.disk import DISK, DiskPath
 from scripts.explore.stand_ins.hosts import RemoteScheduler
 from scripts.explore.stand_ins.http import Request
-from scripts.explore.stand_ins.model import Batches
+from scripts.explore.stand_ins.model import FIRST_WEIGHT, Batches, live_rows_of
 from scripts.explore.stand_ins.network import NETWORK
 from scripts.explore.threads import Event, sleep
 
@@ -127,6 +129,7 @@ class Run:
         folder: DiskPath,
         checkpoint: Checkpoint | None,
         controller: ActorProcess,
+        stage: Stage,
     ) -> None:
         self.config, self._history = config, ConfigHistory()
         if checkpoint is not None:
@@ -145,6 +148,7 @@ class Run:
         self.controller.on_exit.append(self.ended.set)
         self._settings = settings
         self.checkpoint = checkpoint
+        self._stage = stage
         self._signals = ShutdownSignals()
         self._is_interrupted = False
 
@@ -189,7 +193,7 @@ class Run:
             metrics=metrics,
             clock=SystemClock(),
             scheduler=RemoteScheduler(settings.hosts) if settings.hosts else LocalScheduler(CONTROLLER_HOST),
-            run_attempt=RunAttempt(barrier=StartBarrier(replicas), checkpoint=self.checkpoint),
+            run_attempt=RunAttempt(barrier=StartBarrier(replicas), stage=self._stage, checkpoint=self.checkpoint),
             on_metrics=[],
         )
         self._manager = OrchestrationManager(self.context, "explore")
@@ -213,7 +217,7 @@ class World(logging.Handler):
     def __init__(self, schedule: Schedule, folder: Path, *, stops: bool) -> None:
         super().__init__()
         self._schedule = schedule
-        self._settings = schedule.settings
+        self.settings = schedule.settings
         self._config = schedule.settings.config()
         self._folder = folder
         self._stops = stops
@@ -237,7 +241,7 @@ class World(logging.Handler):
         KERNEL.begin(self._schedule.seed)
         DISK.reset()
         KERNEL.on_crash, KERNEL.on_spawn = partial(self._violate, "no_crash"), self._injector.on_spawn
-        Rank.observer, Request.chunk_s = self, self._settings.chunk_s
+        Rank.observer, Request.chunk_s = self, self.settings.chunk_s
         KERNEL.spawn(self._run_to_the_end, Process("user", CONTROLLER_HOST))
         KERNEL.after(0.0, self._watch_progress)
         try:
@@ -300,13 +304,20 @@ class World(logging.Handler):
             self._violate("auto_resume", "a run that has succeeded is trained again")
         return start
 
+    def _find_stage(self, checkpoint: Checkpoint | None) -> Stage:
+        try:
+            return find_stage(checkpoint, [run.folder.path / self._config.checkpoint.folder for run in self._runs])
+        except EnvironmentProblem as problem:
+            self._violate("stages", str(problem))
+            return Stage()
+
     def _run_to_the_end(self) -> None:
-        find_next = self._next_by_command if self._settings.auto_resume else self._next_by_hand
+        find_next = self._next_by_command if self.settings.auto_resume else self._next_by_hand
         while (start := find_next()) is not None:
             faults_before, is_calm = len(self._injector.struck), KERNEL.now > self._injector.over_at
             for replica in self.promises.replicas.values():
                 replica.is_written_off = True
-            self._runs.append(run := Run(self._settings, self._config, *start))
+            self._runs.append(run := Run(self.settings, self._config, *start, self._find_stage(start.checkpoint)))
             self._progress_at, self._read_until, self._unreported = KERNEL.now, -1, {}
             run.start(self._on_event)
             run.ended.wait()
@@ -314,7 +325,7 @@ class World(logging.Handler):
             self._check_requests(run)
             if run.result is not None and run.result.status == "succeeded":
                 self._check_poison(run)
-                if not self._settings.auto_resume:
+                if not self.settings.auto_resume:
                     break
             elif self._has_stored_damage(run):
                 KERNEL.is_over = True
@@ -334,7 +345,7 @@ class World(logging.Handler):
             rank.process.is_alive for replica in self.promises.replicas.values() for rank in replica.ranks.values()
         ):
             sleep(_COMMAND_S)
-        if self._settings.auto_resume:
+        if self.settings.auto_resume:
             self._check_resumes()
         KERNEL.is_over = True
 
@@ -353,7 +364,7 @@ class World(logging.Handler):
 
     def _check_poison(self, run: Run) -> None:
         """Check that a run which nothing else has disturbed ends with a model that has no poison."""
-        if self._settings.poison and len(self._runs) == 1 and self._is_harmless():
+        if self.settings.poison and len(self._runs) == 1 and self._is_harmless():
             last = step_folders(Path(run.folder.path) / self._config.checkpoint.folder)[0]
             if any(map(self.batches.is_poisoned, disk.load(last, 0)["rows"])):
                 self._violate("goes_back", "the run has ended with poison in its model")
@@ -394,7 +405,7 @@ class World(logging.Handler):
     def _check_failed_run(self, run: Run) -> None:
         """Check its cause, and that neither a replica nor a restore could have taken it on."""
         if "the script failed after its loop" in (run.result.reason or ""):
-            # No restore runs the rest of a script, but a resume does.
+            # The restores are used up, or the run was interrupted. A resume runs the rest of the script.
             failed = {event["replica"] for event in run.events if event["event"] == "failure_detected"}
             if unasked := {slot.slot for slot in run.slots if slot.finished} - failed:
                 self._violate("progress", f"the replicas {unasked} could have run the rest of the script")
@@ -444,7 +455,7 @@ class World(logging.Handler):
         has_resumed = len(self._runs) > 1 or any(event["event"] == "run_restored" for event in run.events)
         is_damaged = any(fault.kind in BAD_UPDATES for fault in self._injector.struck)
         has_diverged = run.result is not None and run.result.cause == "non_finite"
-        return self._settings.gradient_steps > 0 and is_damaged and has_resumed and has_diverged
+        return self.settings.gradient_steps > 0 and is_damaged and has_resumed and has_diverged
 
     def _has_only_partitions(self) -> bool:
         """Return whether the faults so far have only parted replicas, of which some must then go on."""
@@ -456,7 +467,7 @@ class World(logging.Handler):
 
     def _check_last_checkpoint(self, run: Run) -> None:
         """Check that it has the last commit. A run that was lost between the fragments' last syncs must say so."""
-        settings = self._settings
+        settings = self.settings
         has_succeeded = run.result is not None and run.result.status == "succeeded"
         says_so = any("without the last updates" in event["text"] for event in run.events if event["event"] == "note")
         missed_syncs = 0 if has_succeeded and not says_so else settings.fragments - 1
@@ -471,17 +482,20 @@ class World(logging.Handler):
         for path in step_folders(Path(run.folder.path) / self._config.checkpoint.folder):
             with suppress(CorruptCheckpoint):
                 infos.append(inspect(path).info)
-        steps = self._settings.steps
-        stored = (_Steps(info.step, info.outer_step, info.history.latest(STEPS, steps)) for info in infos)
+        steps = self.settings.steps
+        stored = (
+            _Steps(info.step, info.outer_step, info.history.latest(STEPS, info.stage_first_step + steps))
+            for info in infos
+        )
         return max(stored, default=_Steps(0, 0, steps))
 
     # -- the ranks
 
     def build_s(self) -> float:
-        return self._settings.build_s * (0.5 + KERNEL.chance.random())
+        return self.settings.build_s * (0.5 + KERNEL.chance.random())
 
     def step_s(self) -> float:
-        return self._settings.step_s * KERNEL.chance.uniform(0.8, 1.2)
+        return self.settings.step_s * KERNEL.chance.uniform(0.8, 1.2)
 
     def on_rank(self, rank: Rank) -> None:
         if rank.process.host in DISK.unshared_hosts:
@@ -519,9 +533,18 @@ class World(logging.Handler):
         stored = self._stored()
         if not rank.loop.step == stored.step == stored.last_step:
             self._violate("script_state", f"replica {rank} has left its loop before the last checkpoint was written")
-        self.run.has_script_left = False
+        self.run.has_script_left = rank.incarnation.stage.number < self.settings.stages
         with self._checking():
             self.promises.check_script(rank, rank.loop.step)
+
+    def on_next_stage(self, rank: Rank, earlier: TrainingLoop | None) -> None:
+        for checkpoint in rank.incarnation.stage.finished:
+            if not Path(checkpoint.path).is_dir():
+                self._violate("stages", f"replica {rank} lacks {checkpoint.path}, the result of a finished stage")
+                return
+        stored = disk.load(Path(checkpoint.path), rank.number)["rows"][:, FIRST_WEIGHT:]
+        if earlier is not None and not (live_rows_of(earlier.state.model_parts)[:, FIRST_WEIGHT:] == stored).all():
+            self._violate("stages", f"replica {rank} goes on with other weights than a restarted one would load")
 
     def on_state_dropped(self, rank: Rank) -> None:
         with self._checking():
@@ -543,7 +566,7 @@ class World(logging.Handler):
 
     def _lose_state(self, rank: Rank, how: str) -> None:
         replica = self.promises.replica_of(rank)
-        states, is_whole = dict(replica.states), len(replica.states) == self._settings.ranks
+        states, is_whole = dict(replica.states), len(replica.states) == self.settings.ranks
         replica.states.pop(rank.number, None)
         is_of_this_run = rank.incarnation.run_dir == self.run.folder.path
         is_paused = any(
@@ -569,7 +592,7 @@ class World(logging.Handler):
             return
         self._trace.append((KERNEL.now, event))
         self._check_reports(event)
-        if cost := cost_of_pauses(self._injector.struck, self._settings, self.run.events):
+        if cost := cost_of_pauses(self._injector.struck, self.settings, self.run.events):
             self._violate("pause", cost)
         if event["event"] in ("failure_detected", "drain_started"):
             replica = self.promises.replicas.get(
@@ -588,7 +611,7 @@ class World(logging.Handler):
                 self._violate("progress", f"replica {event['replica']} has failed for one death: {event['error']}")
             case "failure_detected" if self._has_one_cut():
                 self._violate("progress", f"replica {event['replica']} has failed for a broken link: {event['error']}")
-            case "loss_spiked" if not self._settings.poison:
+            case "loss_spiked" if not self.settings.poison:
                 self._violate("reports", f"the run reports a spike from {event['usual_loss']} to {event['loss']}")
             case "run_went_back":
                 self._on_went_back(event)
@@ -632,7 +655,7 @@ class World(logging.Handler):
     def _may_differ_by_damage(self, outer_step: int) -> bool:
         """Return whether a replica may have logged a hash of weights that its memory has just damaged."""
         is_damaged = any(fault.kind in BAD_UPDATES for fault in self._injector.struck)
-        return is_damaged and self._settings.averages_gradients(outer_step)
+        return is_damaged and self.settings.averages_gradients(outer_step)
 
     def _expect_to_leave(self, rank: Rank, within_s: float) -> None:
         """Check that a drain or a lost controller ends every wait, at the latest when its present round is over."""
@@ -651,7 +674,7 @@ class World(logging.Handler):
 
     def on_fault(self, fault: Fault) -> None:
         """Check that the others do not wait for the end of a lone hang with a grace window, or of a broken link."""
-        settings, diloco = self._settings, self._config.diloco
+        settings, diloco = self.settings, self._config.diloco
         # With averaged gradients the peers wait without a window for a replica that may be saving.
         may_save = settings.gradient_steps and (
             settings.checkpoint_interval or settings.gradient_steps < settings.steps
@@ -703,7 +726,7 @@ class World(logging.Handler):
         )
         limit_s += config.recovery.backoff_max_s
         # An orphan learns only by its watchdog that the host of another rank is lost. They write in turn.
-        limit_s += config.recovery.save_hang_timeout_s * self._settings.replicas if self._settings.hosts > 1 else 0.0
+        limit_s += config.recovery.save_hang_timeout_s * self.settings.replicas if self.settings.hosts > 1 else 0.0
         due_at = max(self._progress_at, self._injector.over_at) + limit_s
         if KERNEL.now >= due_at:
             self._violate("progress", f"no commit for {limit_s:g} s after the last fault")

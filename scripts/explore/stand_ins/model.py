@@ -14,7 +14,7 @@ The loss has the schedule's level and noise, and is far above them for good afte
 A model may also have frozen weights, which an incarnation finds intact or not, by chance.
 
 A script has one more row, in its own state. It notes each step of which it hears: by its number in the first half, and
-with DiLoCo by its training in the second.
+with DiLoCo by its training in the second. Each of its stages has a new model, and a higher loss.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from copy import copy
 from datetime import timedelta
 from itertools import count, islice
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -155,11 +156,13 @@ class _Optimizer:
     def matrices(self) -> dict[torch.Tensor, Fusion]:
         return dict.fromkeys(self._matrices, (1,))
 
-    def register_step_pre_hook(self, hook: Callable[[], None]) -> None:
+    def register_step_pre_hook(self, hook: Callable[[], None]) -> SimpleNamespace:
         self._hooks.append(hook)
+        return SimpleNamespace(remove=lambda: self._hooks.remove(hook))
 
-    def register_step_post_hook(self, hook: Callable[[], None]) -> None:
-        """Do nothing: the step takes no time that could be measured."""
+    def register_step_post_hook(self, hook: Callable[[], None]) -> SimpleNamespace:
+        """Never call it: the step takes no time that could be measured."""
+        return SimpleNamespace(remove=lambda: None)
 
     def step(self, training: int | None = None) -> None:
         """Follow the gradients, or else move the weight of one of DiLoCo's trainings."""
@@ -212,6 +215,7 @@ class Trainer:
         self._weights = batches
         self._step_s = step_s
         self._on_pass = on_pass
+        self._stage_factor = 10 ** len(context.incarnation.stage.finished)
         self._is_alone = False
         """Whether its steps are those of DiLoCo."""
         self._samples: tuple[Sample, ...] = ()
@@ -269,7 +273,7 @@ class Trainer:
 
     def _loss(self) -> torch.Tensor:
         rows = (parameter.data.numpy() for parameter in self._parameters)
-        return torch.tensor(self._weights.loss_of(rows, self.state.counters.step))
+        return torch.tensor(self._weights.loss_of(rows, self.state.counters.step) * self._stage_factor)
 
     def _compute(self, batch: Batch) -> tuple[Sample, ...]:
         """Take the time of a pass, and return the samples of all ranks."""
