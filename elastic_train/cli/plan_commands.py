@@ -16,6 +16,7 @@ from elastic_train.cli.path_arguments import CONFIG, FOLDER, FOLDER_OR_URL, reso
 from elastic_train.cli.train_commands import keys_left_open, load_named, overriding_keys
 from elastic_train.config import RunConfig
 from elastic_train.config.errors import note_lines
+from elastic_train.config.torchtitan_schema import OPEN_LENGTH
 from elastic_train.number_flags import FiniteFloat
 from elastic_train.storage.store_path import is_url, location
 from elastic_train.tools.doctor.device_check import CHECKS
@@ -239,6 +240,8 @@ def _simulate(config: Path, **flags: Any) -> int:
     options = {flag.name: flags.pop(flag.name) for flag in SIMULATION_FLAGS}
     options = {name: resolve_path(value) if isinstance(value, Path) else value for name, value in options.items()}
     loaded = load(config, flags, find_length=length_finder("run"))
+    if loaded.config.training.steps == OPEN_LENGTH and options["hours"] is None:
+        raise click.UsageError("only the script knows its length: give --training.steps or --hours")
     if loaded.config.job.script:
         click.echo("note: a script's model is unknown, so what is assumed fits a toy: give your own times", err=True)
 

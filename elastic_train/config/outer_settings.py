@@ -25,6 +25,7 @@ from elastic_train.config.model.schema import is_wrapped, shape_of
 from elastic_train.config.optimizer_checks import rounds_stochastically
 from elastic_train.config.schema import RunConfig
 from elastic_train.config.section import is_function
+from elastic_train.config.torchtitan_schema import OPEN_LENGTH
 from elastic_train.config.trained_rate import RATE_KEYS
 
 _LR, _MOMENTUM, _WARMUP, _NESTEROV = (f"diloco.outer_{name}" for name in ("lr", "momentum", "warmup", "nesterov"))
@@ -91,7 +92,8 @@ def outer_settings(
     if resumed is not None and _had_outer_optimizer(resumed):
         return _inherited(chosen, resumed)
     syncs = _count_syncs(diloco, steps)
-    run = f"{replicas} replica{'s' * (replicas > 1)} and {syncs} sync{'s' * (syncs > 1)}"
+    length = "an open length" if steps == OPEN_LENGTH else f"{syncs} sync{'s' * (syncs > 1)}"
+    run = f"{replicas} replica{'s' * (replicas > 1)} and {length}"
     if _LR not in chosen and _MOMENTUM not in chosen:
         # The momentum was tuned on language models from random weights. A script may train anything.
         is_untuned = is_trained or bool(initial_path(config) or config.job.script)

@@ -33,7 +33,7 @@ import torch
 import xxhash
 
 from elastic_train import runtime
-from elastic_train.device import current_accelerator, host_memory, page_lock
+from elastic_train.device import current_accelerator, host_memory, page_lock, page_unlock
 from elastic_train.net.bounded_json import parse_json
 from elastic_train.peer_ckpt.layout import DTYPE_NAMES, TensorSpec
 from elastic_train.peer_ckpt.snapshot import Snapshot
@@ -263,6 +263,9 @@ class SharedMemory:
             except RuntimeError as error:
                 self._pin = False
                 logger.warning("shared memory cannot be page-locked, so copies are slower: %s", error)
+            else:
+                # A script outlives this mapping. The driver would take later memory at that address for these pages.
+                weakref.finalize(self._map.obj, page_unlock, self._address + start, self._accelerator).atexit = False
 
 
 def open_memory(path: str, *, pin: bool, node: int | None = None) -> SharedMemory | None:

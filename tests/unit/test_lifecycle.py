@@ -38,6 +38,7 @@ TABLE = """
     DRAINING JOINED        DRAINING
     DRAINING DRAINED       STOPPED
     SUCCEEDED FAILED       BACKOFF
+    SUCCEEDED RESTORE      STARTING
     BACKOFF  RESTART       STARTING
     BACKOFF  REALLOCATE    PENDING
     BACKOFF  RETIRE        FAILED
@@ -102,7 +103,7 @@ def test_illegal_transition_can_be_pickled() -> None:
 
 
 @given(st.lists(st.sampled_from(Trigger)))
-def test_a_replica_leaves_an_end_only_if_it_is_added_again_or_fails_after_it_has_finished(
+def test_a_replica_leaves_an_end_only_if_it_is_added_again_or_fails_or_goes_on_after_it_has_finished(
     triggers: list[Trigger],
 ) -> None:
     lifecycle = ReplicaLifecycle()
@@ -115,7 +116,7 @@ def test_a_replica_leaves_an_end_only_if_it_is_added_again_or_fails_after_it_has
             assert (
                 not before.is_end
                 or trigger is Trigger.ADD
-                or (before, trigger) == (ReplicaState.SUCCEEDED, Trigger.FAILED)
+                or (before is ReplicaState.SUCCEEDED and trigger in (Trigger.FAILED, Trigger.RESTORE))
             )
         except IllegalTransition:
             assert not legal

@@ -11,11 +11,13 @@ run has begun that stage. Each stage has another incarnation in the same process
 from __future__ import annotations
 
 import gc
+import os
 import sys
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, NamedTuple, TextIO
 
@@ -82,6 +84,8 @@ class ScriptThread:
     def build(self) -> None:
         """Run the script until it asks for its first batch."""
         ScriptThread.current = self
+        # A fork of the script that comes to `join` is no rank.
+        os.register_at_fork(after_in_child=partial(setattr, ScriptThread, "current", None))
         sys.stdout, sys.stderr = _Lines(sys.stdout, self._pass_on), self._errors
         start_script(self.services, self._on_end)
         self._running.result()

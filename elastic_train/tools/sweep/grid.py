@@ -35,6 +35,7 @@ from elastic_train.config.model.schema import is_wrapped
 from elastic_train.config.outer_settings import ISOTROPIC_GAIN, MERGE_ALPHA, earlier_choices
 from elastic_train.config.secret_values import without_secret_values
 from elastic_train.config.source_schema import DATASET_FIELDS
+from elastic_train.config.torchtitan_schema import OPEN_LENGTH
 from elastic_train.config.validation_checks import names_held_out_data
 from elastic_train.config.webhook import export_url
 from elastic_train.data.input_checks import has_nothing_to_evaluate
@@ -225,6 +226,8 @@ def make_grid(path: Path, flags: Mapping[str, str], environ: Mapping[str, str]) 
         )
     if problems:
         raise ConfigError("\n".join(problems))
+    if any(point.config.training.steps == OPEN_LENGTH for point in points):
+        raise ConfigError("a sweep compares its runs at a known length: give --training.steps")
     return Grid(name=path.stem, points=tuple(points), notes=tuple(notes))
 
 

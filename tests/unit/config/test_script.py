@@ -6,6 +6,7 @@ import pytest
 from elastic_train.config import ConfigError, load_config
 from elastic_train.config.keys import to_toml
 from elastic_train.config.script import reads_own_dataset
+from elastic_train.config.torchtitan_schema import OPEN_LENGTH
 
 SCRIPT = {"job.script": '["train.py", "--lr", "1"]', "training.steps": "100"}
 
@@ -54,6 +55,11 @@ def test_the_config_in_a_run_s_folder_loads_as_it_was(tmp_path, flags):
     assert (loaded.config, [note for note in loaded.notes if "not in force" in note]) == (config, [])
 
 
-def test_a_script_needs_the_length_of_its_run():
-    with pytest.raises(ConfigError, match=r"give --training\.steps"):
-        load_config(Path(os.devnull), {"job.script": '["train.py"]'}, {})
+def test_without_steps_the_length_is_left_to_the_script_also_in_the_stored_config(tmp_path):
+    loaded = load_config(Path(os.devnull), {"job.script": '["train.py"]', "diloco.averaging": "updates"}, {})
+    (stored := tmp_path / "config.toml").write_text(to_toml(loaded.config))
+
+    assert loaded.config.training.steps == OPEN_LENGTH
+    assert str(OPEN_LENGTH) not in stored.read_text()
+    assert "an open length" in loaded.outer_note
+    assert load_config(stored, {}, {}).config == loaded.config

@@ -1,6 +1,7 @@
 """What a host does by itself when a rank fails or is warned. The processes are fakes, and the registry is real."""
 
 import asyncio
+import os
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
@@ -8,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from elastic_train.config import OrchestratorConfig, RunConfig
+from elastic_train.config import OrchestratorConfig, RunConfig, load_config
 from elastic_train.events import read_all
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
@@ -177,3 +178,22 @@ def test_a_host_is_not_blamed_for_ranks_that_may_wait_for_another_host(tmp_path,
     hang = ReplicaFailure(cause="hang", rank=rank, step=7, error="made no progress")
 
     assert rank_supervisor._record_failure(incarnation, hang).host == host
+
+
+@pytest.mark.parametrize(
+    ("script", "signal", "out_of_memory", "record"),
+    [
+        (True, "SIGKILL", None, ""),
+        (True, "SIGKILL", True, "7"),
+        (True, "SIGSEGV", None, "7"),
+        (False, "SIGKILL", None, "7"),
+    ],
+)
+def test_a_plain_kill_blames_no_sample_of_a_script(tmp_path: Path, script, signal, out_of_memory, record) -> None:
+    flags = {"job.script": '["train.py"]'} if script else {}
+    incarnation = make_incarnation(config=load_config(Path(os.devnull), flags, {}).config, run_dir=tmp_path)
+    supervisor = RankSupervisor(0, Segment(tmp_path, 0, ""))
+    supervisor.detector = SimpleNamespace(silence_s=lambda rank: 0.0, data_record=lambda rank: "7")
+    failure = ReplicaFailure(cause="signal", rank=0, step=3, error="", signal=signal, out_of_memory=out_of_memory)
+
+    assert asyncio.run(supervisor._collect_evidence(incarnation, failure)).record == record
