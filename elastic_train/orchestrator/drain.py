@@ -65,7 +65,8 @@ class Drain:
         if not has_drained or run_attempt.orphans_wrote(last_outer_step, full=False):
             return
         if last_outer_step <= run_attempt.first_outer_step:
-            self._note("no sync has succeeded since the run began, so there is nothing to write")
+            what = "stage" if run_attempt.stage.finished else "run"
+            self._note(f"no sync has succeeded since the {what} began, so there is nothing to write")
         elif last_outer_step > self._stored_step:
             found_step = await log_unreported_checkpoint(run, self._stored_step)
             if last_outer_step > found_step:

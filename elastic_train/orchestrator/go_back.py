@@ -64,7 +64,7 @@ class GoBack:
         self._resumed = run.run_attempt.checkpoint
         self._losses: dict[int, float] = {}
         """Of the latest commits, by inner step."""
-        if self._resumed is not None and (info := self._resumed.info).losses:
+        if self._resumed is not None and (info := self._resumed.info).losses and self._stage.has_written(self._resumed):
             self._losses[info.step] = info.losses[-1]
         self._usual_loss: UsualLoss | None = None
         """Before the last spike; None once that is over."""

@@ -16,13 +16,11 @@ from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, to_
 from elastic_train.config.derived import global_step_tokens, learning_rate
 from elastic_train.config.engines import recorded_traits, resumable_engines_text
 from elastic_train.config.keys import value_text
-from elastic_train.config.length import STEPS
 from elastic_train.config.live import with_settings
 from elastic_train.config.mixture import training_sources
 from elastic_train.config.model.schema import continuing, model_in
 from elastic_train.config.optimizer_checks import resumed_optimizer
 from elastic_train.config.quantization import converters_of
-from elastic_train.config.torchtitan_schema import OPEN_LENGTH
 from elastic_train.data.run_data import DATA_FILE
 from elastic_train.orchestrator.resume_candidates import (
     checkpoint_folder,
@@ -323,9 +321,8 @@ def resume_notes(
     # What lies beside a copy is not this run's to comment on.
     folders = [folder for folder, path in path_by_folder.items() if folder == run_checkpoints or not is_copy(path)]
     pruned_folders = {folder.resolve() for folder in pruned}
-    # A flag may yet undo a change of a script's end.
-    is_open = config.training.steps == OPEN_LENGTH or (config.job.script and STEPS in checkpoint.info.history.changes)
-    of_last = "" if is_open else f" of {last_step_after(checkpoint.info, config)}"
+    # A script may have further stages.
+    of_last = "" if config.job.script else f" of {config.training.steps}"
     return [
         f"the run goes on from {checkpoint.path} (step {checkpoint.info.step}{of_last})",
         *([] if names_checkpoint(config, resume) else continuation_notes(checkpoint, resumes=True)),

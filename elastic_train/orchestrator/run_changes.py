@@ -31,13 +31,14 @@ class RunChanges:
         checkpoint: Checkpoint | None,
         log: EventLog,
         publish: Callable[[RunChange], None],
+        stage: Stage | None = None,
     ) -> None:
-        self._given = config
-        self.history = history
+        self._given, stage = config, stage or Stage()
+        is_next_stage = checkpoint is not None and not stage.has_written(checkpoint)
+        self.history = history = _without_moved_end(history) if is_next_stage else history
         """Of the runs that this one has resumed, as far as it holds for the present stage."""
-        self._stage_number = 1 if checkpoint is None else len(checkpoint.info.stage_ends) + 1
-        first_step = 0 if checkpoint is None else checkpoint.info.stage_first_step
-        self._config = config = with_steps(config, last_step_of(config, history, first_step))
+        self._stage_number = stage.number
+        self._config = config = with_steps(config, last_step_of(config, history, stage.first_step))
         self._is_start_logged = False
         self._log = log
         self._publish = publish
@@ -97,7 +98,7 @@ class RunChanges:
     def begin_stage(self, stage: Stage) -> None:
         """Plan for another stage, before ``restart_from``. All changes hold on, but those of the last one's end."""
         self._changes = [replace(change, settings=_without_steps(change.settings)) for change in self._changes]
-        self.history = replace(self.history, changes=_without_steps(self.history.changes))
+        self.history = _without_moved_end(self.history)
         self._stage_number = stage.number
         self._plan_until(last_step_of(self._given, self.history, stage.first_step))
 
@@ -144,6 +145,10 @@ class RunChanges:
             amended = partial(with_batch, batch_size=event.batch_size, accumulate=event.accumulate)
             self._config, self.wanted = amended(self._config), amended(self.wanted)
             live.first_config, live.config = self._config, amended(live.config)
+
+
+def _without_moved_end(history: ConfigHistory) -> ConfigHistory:
+    return replace(history, changes=_without_steps(history.changes))
 
 
 def _without_steps(by_key: Settings) -> dict[str, Any]:

@@ -117,7 +117,8 @@ class RunContext:
     @cached_property
     def changes(self) -> RunChanges:
         """The changes of the live run. It follows the log from its first use, in the first run attempt."""
-        return RunChanges(self.config, self.history, self.run_attempt.checkpoint, self.log, self._publish)
+        run_attempt = self.run_attempt
+        return RunChanges(self.config, self.history, run_attempt.checkpoint, self.log, self._publish, run_attempt.stage)
 
     def _publish(self, change: RunChange) -> None:
         if self.registry:

@@ -23,7 +23,7 @@ from elastic_train.orchestrator.slots import SlotSet
 from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.incarnation import ScriptEnd
-from elastic_train.replica.stage import Stage
+from elastic_train.replica.stage import Stage, mark_concluded
 from elastic_train.storage.store_path import location
 
 _EXCEPTIONS_AFTER_LOOP = 3
@@ -70,7 +70,8 @@ class Stages:
 
     async def _begin_next(self) -> RunResult | None:
         run, ended = self._run, self._run.run_attempt
-        checkpoint = await self._find_last_checkpoint()
+        if (checkpoint := await self._find_last_checkpoint()) is not None:
+            await from_storage(mark_concluded, checkpoint)
         if run.draining:
             return RunResult(status="interrupted")
         if checkpoint is None:

@@ -7,6 +7,7 @@ top, and gets the result of each finished stage from that stage's last checkpoin
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
@@ -16,7 +17,12 @@ from elastic_train.config.live import ConfigHistory
 from elastic_train.config.torchtitan_schema import OPEN_LENGTH
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo, CorruptCheckpoint, StageEnd
 from elastic_train.replica.checkpoint.storage import Checkpoint, check, checkpoint_path
-from elastic_train.storage.store_path import Location
+from elastic_train.storage.store_path import Location, StoreRefused
+
+logger = logging.getLogger(__name__)
+
+_CONCLUDED = "NEXT_STAGE"
+"""An empty file in a stage's last checkpoint, once the script has come from there to its next loop."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,6 +76,14 @@ def last_step_after(info: CheckpointInfo, config: RunConfig) -> int:
     return last_step_of(config, info.history.for_resume(config, ()), info.stage_first_step)
 
 
+def mark_concluded(checkpoint: Checkpoint) -> None:
+    """Let a resume from this checkpoint begin the next stage, so that no process runs the lines before that as first."""
+    try:
+        (checkpoint.path / _CONCLUDED).write_bytes(b"")
+    except (OSError, StoreRefused) as error:
+        logger.warning("a resume from %s would run the lines after its stage again: %s", checkpoint.path, error)
+
+
 def find_stage(checkpoint: Checkpoint | None, folders: Sequence[Location] = ()) -> Stage:
     """Return the stage of a run that resumes from a checkpoint. Reads every byte of the earlier stages' last ones.
 
@@ -91,7 +105,7 @@ def find_stage(checkpoint: Checkpoint | None, folders: Sequence[Location] = ()) 
                 f"copy at {checkpoint_path(beside, end.step)}"
             )
         finished.append(found)
-    return Stage(finished=tuple(finished))
+    return Stage(finished=(*finished, checkpoint) if (checkpoint.path / _CONCLUDED).is_file() else tuple(finished))
 
 
 def _checkpoints_of(end: StageEnd, folders: Sequence[Location], damages: list[str]) -> Iterator[Checkpoint]:

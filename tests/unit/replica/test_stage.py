@@ -13,7 +13,7 @@ from elastic_train.config.torchtitan_schema import OPEN_LENGTH
 from elastic_train.orchestrator.inherited_changes import inherit
 from elastic_train.replica.checkpoint.manifest_file import MANIFEST, StageEnd
 from elastic_train.replica.checkpoint.storage import check
-from elastic_train.replica.stage import find_stage, last_step_of
+from elastic_train.replica.stage import find_stage, last_step_of, mark_concluded
 from tests.support.checkpoints import steps_in
 from tests.unit.orchestrator.test_auto_resume import FACTS, begin_run, save
 
@@ -32,6 +32,16 @@ def test_a_stage_s_last_checkpoint_stays_through_the_runs_of_a_job_and_does_not_
     assert (steps_in(first / "checkpoint"), steps_in(second / "checkpoint")) == ([20], [36, 33])
     stage = find_stage(check(second / "checkpoint" / "step-36"), [first / "checkpoint"])
     assert (stage.number, stage.first_step, stage.ends) == (2, 20, SECOND.stage_ends)
+
+
+def test_a_resume_from_a_stage_s_end_begins_the_next_once_the_script_has_come_to_that(tmp_path):
+    save(tmp_path)
+    last = check(tmp_path / "checkpoint" / "step-20")
+    assert find_stage(last).number == 1
+
+    mark_concluded(last)
+
+    assert find_stage(check(last.path)).finished == (last,)
 
 
 def test_a_resume_names_the_checkpoint_that_it_lacks_and_takes_no_other_of_that_step(tmp_path):
