@@ -77,7 +77,7 @@ def last_step_after(info: CheckpointInfo, config: RunConfig) -> int:
 
 
 def mark_concluded(checkpoint: Checkpoint) -> None:
-    """Let a resume from this checkpoint begin the next stage, so that no process runs the lines before that as first."""
+    """Let a resume from it begin the next stage. Otherwise the lines before that would run with ``is_first`` again."""
     try:
         (checkpoint.path / _CONCLUDED).write_bytes(b"")
     except (OSError, StoreRefused) as error:
