@@ -85,7 +85,7 @@ class OtherBuffers:
         self._uncommitted: list[str] | None = None
         """Those that differ from the commit now, if that is known."""
         self._unsent: set[str] = set()
-        """Those that were loaded. Their shared copies may lack the script's last changes."""
+        """Those that were loaded with the script's last changes, which the peers' commits lack."""
         self._are_changed_by_passes = False
 
     def __bool__(self) -> bool:
@@ -199,7 +199,7 @@ class OtherBuffers:
         for buffer in self._resting.values():
             buffer.mark = _mark_of(buffer.place.live)
         self._slot, self._uncommitted = None, None
-        self._unsent = {name for name, buffer in self._watched.items() if buffer.shared is not None}
+        self._unsent = set(self._watched)
 
     def _watch(self, name: str) -> _Buffer:
         if (buffer := self._resting.pop(name, None)) is not None:
@@ -214,9 +214,11 @@ class OtherBuffers:
 
     def _end_passes(self, slot: int) -> None:
         names = self._find_uncommitted()
+        if names or self._are_changed_by_passes:
+            # A pass may undo the script's change, as with a count that it resets. A joiner has only what was changed.
+            by_passes = self._differing({name: buffer.start for name, buffer in self._watched.items()})
+            names, self._are_changed_by_passes = [*names, *by_passes], self._are_changed_by_passes or bool(by_passes)
         self._ends[slot] = {name: _copy(self._watched[name].place.live) for name in {*names, *self._unsent}}
-        if names and not self._are_changed_by_passes:
-            self._are_changed_by_passes = bool(self._differing({name: self._watched[name].start for name in names}))
 
     def _find_uncommitted(self) -> list[str]:
         if self._uncommitted is None:

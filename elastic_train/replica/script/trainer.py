@@ -76,10 +76,6 @@ class ScriptTrainer:
                 f"the {ranks} ranks of a replica would each train a model of their own: pass join the "
                 "model as DDP or FSDP wraps it, or launch more replicas with orchestrator.procs_per_replica = 1"
             )
-        if config.diloco.traits.outer_state:
-            # DiLoCo reads and writes the parameters as flat memory.
-            for parameter in step_parts.model.parameters():
-                step_parts.optimizers.make_contiguous(parameter)
         step_parts.gradients.stay_in_place = config.diloco.overlap_backward
         if config.validation.enable and evaluate is None:
             raise ConfigError("validation.freq asks for evaluations: pass join a function as `evaluate`")
@@ -102,6 +98,10 @@ class ScriptTrainer:
             # A script need not have chosen it, and then the run's streams and pinned memory would be those of GPU 0.
             torch.cuda.set_device(device)
         self.context = context = services.make_context(device, replica_group)
+        # DiLoCo reads and writes the parameters as flat memory. A run with no step left gets its engine too.
+        if config.diloco.traits.outer_state or context.schedule.diloco_from == context.schedule.first:
+            for parameter in step_parts.model.parameters():
+                step_parts.optimizers.make_contiguous(parameter)
         incarnation = context.incarnation
         loader = training_loader(config, incarnation.data, slot=incarnation.slot)
         if reads_own_dataset(config):

@@ -85,6 +85,28 @@ def test_buffers_of_every_use_end_as_under_ddp_whoever_trains_a_slot():
     assert torch.equal(steps, given)
 
 
+@pytest.mark.parametrize("joiner_slot", [0, 1])
+def test_after_a_heal_both_replicas_have_the_script_s_changes_of_a_count(joiner_slot):
+    def script():
+        model = nn.Linear(1, 1)
+        model.register_buffer("phase", torch.tensor(0))
+        model.register_buffer("calls", torch.tensor(0))
+        model.register_forward_pre_hook(lambda module, _: setattr(module, "calls", module.calls + 1))
+        return with_sgd(model)
+
+    def after_step(model):
+        model.phase += model.calls
+        model.calls.zero_()
+
+    donor, joiner, batches = script(), script(), torch.ones(2, 1, 1)
+    make_step(1, batches, {donor: [0, 1]}, after_step)
+    joiner.heal_from(donor)
+
+    make_step(2, batches, {joiner: [joiner_slot], donor: [1 - joiner_slot]}, after_step)
+
+    assert (donor.model.phase, joiner.model.phase) == (2, 2)
+
+
 def with_sgd(model, **options):
     return Replica(model, torch.optim.SGD(model.parameters(), 0.0), **options)
 
