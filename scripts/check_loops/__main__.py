@@ -56,7 +56,7 @@ def check(
 
     To debug a seed, give --count 1 --keep FOLDER, read its train.py and plain.py, and leave out parts by --without.
 
-    Exit code 1: a seed has failed, more than 5 % were refused, or more than 20 % have ended before their last fault.
+    Exit code 1: a seed has failed, over about 5 % were refused, or over about 20 % have ended before their last fault.
     After Ctrl-C it sums up the seeds so far, and exits with 130.
     """
     recipes = [draw(seed, wanted=wanted, unwanted=unwanted) for seed in range(first_seed, first_seed + count)]

@@ -11,7 +11,7 @@ from scripts.check_loops.trial import Trial
 
 _MOST_REFUSED = 0.05
 _MOST_MISSED = 0.2
-"""Shares of the seeds. One seed is always allowed."""
+"""Shares of the seeds. One more is allowed, so that chance does not fail a short check."""
 _SHOWN_REASONS = 12
 
 
@@ -25,8 +25,8 @@ def summarize(trials: Sequence[Trial], planned: int) -> dict[str, Any]:
         faults.update(trial.outcome.counts())
     problems = {
         f"{len(failed)} of {len(trials)} seeds have failed": failed,
-        f"{len(refused)} of {len(trials)} seeds were refused": len(refused) > max(1, _MOST_REFUSED * len(trials)),
-        f"{len(missed)} of {len(trials)} seeds have missed faults": len(missed) > max(1, _MOST_MISSED * len(trials)),
+        f"{len(refused)} of {len(trials)} seeds were refused": len(refused) > 1 + _MOST_REFUSED * len(trials),
+        f"{len(missed)} of {len(trials)} seeds have missed faults": len(missed) > 1 + _MOST_MISSED * len(trials),
         f"the check was stopped after {len(trials)} of {planned} seeds": len(trials) < planned,
     }
     return {

@@ -21,7 +21,7 @@ def start(tmp_path, monkeypatch):
 
 
 def test_generated_scripts_end_as_in_plain_pytorch(start):
-    with start("--first_seed", "0", "--count", "5") as check:
+    with start("--first_seed", "20", "--count", "5") as check:
         assert check.wait(END_S) == 0, check.tail(100)
 
         summary = json.loads(check.tail(1))

@@ -153,10 +153,10 @@ def trials(count, verdict="agreed", *, has_faults=True):
 @pytest.mark.parametrize(
     ("others", "has_passed"),
     [
-        (trials(2, "refused"), True),
-        (trials(3, "refused"), False),
+        (trials(3, "refused"), True),
+        (trials(4, "refused"), False),
         (trials(1, "failed"), False),
-        (trials(11, has_faults=False), False),
+        (trials(12, has_faults=False), False),
     ],
 )
 def test_a_check_passes_with_few_refusals_and_missed_faults(others, has_passed):
