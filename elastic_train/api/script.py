@@ -340,7 +340,7 @@ class ScriptRun:
                 return group.gather_texts(text)
 
         order_seed = config.training.shuffle_seed if config else 0
-        # Alone, a sample's error is left to the one who debugs.
+        # Alone the script is being debugged, so a sample's error must show.
         self._data = OwnData(given, shape, gather, seed=self._seed, order_seed=order_seed, skips=config is not None)
         return self._data
 

@@ -54,7 +54,7 @@ class GivenData:
                 f"run.batches would leave out what {kind.__name__}.__iter__ does to the batches: pass a plain "
                 "DataLoader, and do that in its collate_fn or in the loop"
             )
-        deliver = _pinned if loader.pin_memory and torch.cuda.is_available() else None
+        deliver: Callable[[Any], Any] | None = _pinned if loader.pin_memory and torch.cuda.is_available() else None
         if hasattr(loader, "base_dataloader"):
             deliver = _as_accelerate_delivers(loader, deliver)
         return cls(

@@ -51,6 +51,11 @@ class SamplerOrder:
     def __init__(self, given: GivenData) -> None:
         self._given = given
         self._needed = 0
+        self._generators: _Generators
+        self._batches: Iterator[Drawn]
+        self._kept: deque[Drawn]
+        self._first: int
+        """The number of the first batch that is kept."""
         self._first_generators = _present_generators()
         self._unused = copy_without((given.sampler, given.loader.generator), given.dataset)
         """None: the sampler has no copy, so all its batches are kept."""
@@ -79,7 +84,7 @@ class SamplerOrder:
     def _begin(self, sampler: Iterable[Any], generator: torch.Generator | None) -> None:
         self._generators = self._first_generators
         self._batches = _batches_of(self._given, sampler, generator)
-        self._kept: deque[Drawn] = deque()
+        self._kept = deque()
         self._first = 0
 
 

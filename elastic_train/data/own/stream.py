@@ -168,7 +168,7 @@ class StreamReader:
             set_epoch(self._stream, epoch)
             samples = self._samples(is_at_start=number == epoch_begins)
             while True:
-                # Whoever reads a batch, the stream draws the same numbers for it.
+                # In every process, the stream draws the same numbers for a batch.
                 seed_generators(self._seed, "stream", number)
                 if len(batch := list(islice(samples, size))) < least:
                     break

@@ -258,7 +258,7 @@ class OwnData(ScriptData):
         self.digest = digest_of(sorted(orders | contents)) if contents else ""
 
     def _indices_of(self, drawn: Any) -> list[Any]:
-        return drawn if self._given.is_batched else [drawn]  # type: ignore[no-any-return]
+        return drawn if self._given.is_batched else [drawn]
 
     def _number(self, place: int) -> int:
         """Return which of this rank's batches lies at a place."""
