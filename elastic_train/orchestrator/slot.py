@@ -174,7 +174,11 @@ class ReplicaSlot:
             self.is_healing = False
             if outcome is None:
                 continue
-            if outcome is TrainResult.FINISHED and self._run_attempt is self._run.run_attempt:
+            if outcome is TrainResult.FINISHED and self._run_attempt is not self._run.run_attempt:
+                # The next stage has begun meanwhile.
+                await self._restart_from_checkpoint()
+                continue
+            if outcome is TrainResult.FINISHED:
                 self.finished = True
                 # Its last events may be lost with its host.
                 self._run_attempt.outer_steps[self.slot] = self._run.changes.committed.schedule.outer_steps
