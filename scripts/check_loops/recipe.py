@@ -47,6 +47,8 @@ class Recipe:
     """The lines with which each begins."""
     keeps_optimizer: bool = False
     """Whether later stages go on with the optimizers and the schedule of the first."""
+    keeps_data: bool = False
+    """Whether they read the first one's loader or stream. Each must begin it anew, so the plain loop makes another."""
     counts_epochs: bool = False
     has_given_length: bool = False
     """Whether ``--training.steps`` gives the stages their length, rather than the script."""

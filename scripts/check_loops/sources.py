@@ -44,13 +44,13 @@ class Samples:
     def __init__(self):
         self.x = torch.randn(SAMPLES, 5)
         self.y = (self.x @ torch.randn(5, 3)).argmax(1)
-        self.strength = 1.0
+        self.strength, self._shift = 1.0, 0.0
 
     def __len__(self):
         return SAMPLES
 
     def __getitem__(self, index):
-        return {{"x": self.x[index] * self.strength, "y": self.y[index].clone(), "index": index}}
+        return {{"x": self.x[index] * self.strength + self._shift, "y": self.y[index].clone(), "index": index}}
 
 
 {top}
@@ -211,7 +211,7 @@ def _launched_loop(recipe: Recipe, stage: int) -> list[str]:
         _lines(recipe, "after_step", 1) or "    pass",
     ]
     return [
-        "data = make_data(int(os.environ.get('RANK', '0')))",
+        "" if stage and recipe.keeps_data else "data = make_data(int(os.environ.get('RANK', '0')))",
         wrapping.get(recipe.wrapper, "wrapped = model"),
         f"with elastic_train.join({', '.join(joining)}) as run:",
         f"    for batch in run.batches({', '.join(reading)}):",

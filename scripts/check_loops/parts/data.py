@@ -119,6 +119,46 @@ DATA = Group(
             libraries=("datasets",),
             values={**_LOADER, "is_split_by_rank": True},
         ),
+        Part(
+            "peeked_stream_of_datasets",
+            0.5,
+            traits=("stream", "no_loader"),
+            data=f"{_OF_DATASETS}    next(iter(stream))\n    return stream",
+            values=_STREAM,
+            libraries=("datasets",),
+        ),
+        _loader(
+            "batch_sampler_that_sets_attributes",
+            "batch_sampler=Batches()",
+            0.7,
+            top="""
+                class Batches:
+                    rounds = 0
+
+                    def __iter__(self):
+                        self.rounds += 1
+                        self.order = random.Random(self.rounds).sample(range(SAMPLES), SAMPLES)
+                        for self.first in range(0, SAMPLES, BATCH):
+                            yield self.order[self.first : self.first + BATCH]
+            """,
+        ),
+        # The plain loop does not evaluate: which replica does that must not change the order.
+        Part(
+            "generator_shared_with_evaluation",
+            4,
+            excludes=("accelerate_on_two_ranks",),
+            needs=("evaluation",),
+            top="generator = torch.Generator()",
+            built="""
+                def evaluate():
+                    return model(next(iter(DataLoader(dataset, 16, shuffle=True, generator=generator))), 0).mean()
+            """,
+            data="""
+                generator.manual_seed(5)
+                return DataLoader(dataset, BATCH, shuffle=True, generator=generator, num_workers=WORKERS)
+            """,
+            values=_LOADER,
+        ),
     ),
 )
 
@@ -142,6 +182,12 @@ CHANGES = Group(
             excludes=("stream", "accelerate", "weighted_sampler"),
             built="held['dataset'] = vars(dataset)",
             after_step="if step % 6 == 0:\n    dataset.y[step // 6 :: 5] = step // 6 % 3\n    dataset.x[step] += 1",
+        ),
+        Part(
+            "dataset_with_changing_private_number",
+            0.5,
+            excludes=("stream", "accelerate"),
+            after_step="if step % 6 == 0:\n    dataset._shift += 0.1",
         ),
     ),
 )

@@ -91,6 +91,7 @@ STAGES = Group(
             values={"stages": ("", ""), "keeps_optimizer": True},
         ),
         Part("three_stages", 0.5, values={"stages": ("", "", "")}),
+        Part("stage_with_same_data", excludes=("accelerate",), values={"stages": ("", ""), "keeps_data": True}),
     ),
 )
 
