@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import math
 import operator
 import sys
@@ -405,11 +406,10 @@ class ScriptRun:
             next(passes := iter(steps))
             with self._on_host():
                 parts.model.write_buffers()
-                batch = trainer.any_batch()
-            yield self._read(batch)
+            yield self._read_first(trainer)
             next(passes)
             if self._data is not None:
-                self._data.approach(reached * self._data.step_places)
+                trainer.approach_peers(self._data, self._first_step)
         self._is_warming_up, self._fixed_step = False, None
 
     # -- the loop
@@ -433,7 +433,7 @@ class ScriptRun:
             else:
                 assert self._alone is not None
                 self._steps = Steps(self._alone.run(self._length or 0))
-        passes, batch, is_first = iter(self._steps), None, True
+        passes, spare, is_first = iter(self._steps), None, True
         while True:
             with self._on_host():
                 if self._has_stepped:
@@ -442,15 +442,18 @@ class ScriptRun:
                 if self._steps.end is not None:
                     return
                 parts.begin_pass(self.step_number, self._pass.micro_batch if self._pass else None)
-                if self._pass is not None:
-                    (batch,) = self._pass.batches
-                elif batch is None and trainer is not None:
-                    # A replica without any pass gets a spare batch, so that its script hears of each step.
-                    batch = trainer.any_batch()
                 if self._data and trainer and (is_first or self.step_number % _RELEASE_STEPS == 0):
                     self._data.release(trainer.first_untrained())
-            assert batch is not None, "alone, each step has passes"
-            read = self._read(batch)
+            if self._pass is not None:
+                read = self._read(self._pass.batches[0])
+                spare = read if trainer is None else copy.copy(read)
+            else:
+                # A replica without any pass gets its last batch again, so that its script hears of each step.
+                assert trainer is not None, "alone, each step has passes"
+                spare = self._read_first(trainer) if is_first else spare
+                read = copy.copy(spare)
+                if self._data is not None:
+                    self._data.keep_up(self._trained_places())
             if is_first:
                 self._agree_on_epoch()
             self._seed_pass()
@@ -472,6 +475,11 @@ class ScriptRun:
         if self._trainer is not None:
             self._trainer.reading_s += runtime.monotonic() - began
         return read
+
+    def _read_first(self, trainer: ScriptTrainer) -> Any:
+        with self._on_host():
+            batch = trainer.first_batch()
+        return self._read(batch)
 
     def _seed_pass(self) -> None:
         """Whichever replica trains a batch, it gets the same dropout."""
@@ -527,6 +535,8 @@ class ScriptRun:
             if self._thread is not None and self._trainer is not None:
                 self._trainer.report_problem()
                 self._thread.pause()
+                # The samples of a later stage have the same names.
+                read_monitor.current().skipped = frozenset()
             self._parts.end()
         if self._alone is not None and self._evaluate is not None:
             run_evaluation(self._model, self._evaluate)

@@ -125,7 +125,8 @@ class Stages:
 def _disagreement(first: ScriptJoined, other: ScriptJoined) -> str:
     """Return what to tell the user if two replicas would not train the same; empty if they would."""
     both = f"replicas {first.replica} and {other.replica}"
-    if (first.samples, first.data_digest) != (other.samples, other.data_digest):
+    # Data that draws numbers of its own has no digest.
+    if first.samples != other.samples or len({first.data_digest, other.data_digest} - {None}) > 1:
         how = "in their content" if first.samples == other.samples else f"in size ({first.samples}, {other.samples})"
         return (
             f"the datasets of {both} differ {how}: give all replicas the same data, so sort sets and folder listings, "

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import inspect
 from collections import deque
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
+from itertools import islice
 from typing import Any
 
 import numpy as np
@@ -16,8 +17,8 @@ import torch
 
 _MOST_OWNERS = 32
 _MOST_ENTRIES = 16
-"""A longer list counts as changed only with its length. This runs for each batch."""
-_SMALL_ARRAY = 1024
+"""Of a longer list only so many are compared, and of an array the next number. This runs for each batch."""
+_ARRAY_ENTRIES = 256
 _PLAIN = (bool, int, float, str, bytes, type(None), np.generic)
 _CONTAINERS = (list, tuple, dict, set, deque)
 
@@ -26,7 +27,7 @@ Changes = dict[str, Any]
 
 
 class Attributes:
-    """The public attributes of some objects, and of the objects near them."""
+    """The attributes of some objects, and of the objects near them."""
 
     def __init__(self, roots: Mapping[str, Any]) -> None:
         self._owners: dict[str, Any] = {}
@@ -39,7 +40,7 @@ class Attributes:
                 known.add(id(owner))
                 self._owners[path] = owner
                 unseen += ((f"{path}.{name}", value) for name, value in vars(owner).items() if name[0] != "_")
-        self.ignored: Collection[str] = ()
+        self.ignored: set[str] = set()
         self._marks = self._present()
 
     def take_changes(self) -> Changes:
@@ -47,9 +48,14 @@ class Attributes:
         before, self._marks = self._marks, self._present()
         if before == self._marks:
             return {}
-        changed = (place for place, mark in self._marks.items() if place not in before or before[place] != mark)
-        changes = {f"{path}.{name}": vars(self._owners[path])[name] for path, name in changed}
-        return {path: value for path, value in changes.items() if path not in self.ignored}
+        changes = {}
+        for place, mark in self._marks.items():
+            path, value = ".".join(place), vars(self._owners[place[0]])[place[1]]
+            # A file that a first read has opened is nothing that another process needs.
+            is_opened = before.get(place) is None and not is_plain(value)
+            if before.get(place) != mark and path not in self.ignored and not is_opened:
+                changes[path] = value
+        return changes
 
     def apply(self, changes: Changes) -> None:
         """Make the changes that another process has found."""
@@ -64,8 +70,16 @@ class Attributes:
             (path, name): _mark(value)
             for path, owner in self._owners.items()
             for name, value in vars(owner).items()
-            if name[0] != "_"
+            # What else is private belongs to the workings of a module, a stream or a library.
+            if name[0] != "_" or (path.startswith("dataset") and isinstance(value, int | float | str))
         }
+
+
+def is_plain(value: Any) -> bool:
+    """Return whether a worker and a restarted replica can get a value."""
+    if isinstance(value, _CONTAINERS):
+        return all(map(is_plain, value.values() if isinstance(value, dict) else value))
+    return isinstance(value, (*_PLAIN, torch.Tensor, np.ndarray))
 
 
 def _has_attributes(value: Any) -> bool:
@@ -78,11 +92,11 @@ def _mark(value: Any, depth: int = 2) -> object:
     if isinstance(value, _PLAIN):
         return value
     if isinstance(value, _CONTAINERS):
-        if not depth or len(value) > _MOST_ENTRIES:
-            return id(value), len(value)
-        return [_mark(entry, depth - 1) for entry in (value.values() if isinstance(value, dict) else value)]
-    if isinstance(value, np.ndarray) and value.size <= _SMALL_ARRAY:
-        return value.tobytes()
+        entries: Any = value.values() if isinstance(value, dict) else value
+        spread = entries[:: 1 + len(value) // _MOST_ENTRIES] if isinstance(value, list | tuple) else entries
+        return len(value), [_mark(entry, depth - 1) for entry in islice(spread, _MOST_ENTRIES if depth else 0)]
+    if isinstance(value, np.ndarray) and not isinstance(value, np.memmap):
+        return value.shape, value.flat[:: 1 + value.size // _ARRAY_ENTRIES].tobytes()
     if isinstance(value, torch.Tensor) and not value.is_inference():
         return id(value), value._version
     return id(value)

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+import numpy as np
 import torch
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 
 from elastic_train.config import ConfigError
 
 _KNOWN_LOADERS = ("torch.", "torchdata.", "accelerate.")
+_DEEPEST = 5
+_SHARED_BYTES = 1 << 24
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -108,12 +111,34 @@ def set_epoch(owner: Any, epoch: int) -> None:
         owner.set_epoch(epoch)
 
 
-def copy_without(value: Any, *shared: Any) -> Any:
-    """Return a deep copy that shares these large parts with the original; None if there can be none."""
+def private_copy(value: Any) -> Any:
+    """Return a copy of a sampler or a stream that only the run moves; None if there can be none.
+
+    The script may use the original too, as to evaluate on one replica, or again in its next stage. The copy shares
+    the samples and the models that it finds in the attributes.
+    """
     try:
-        return copy.deepcopy(value, {id(each): each for each in shared})
+        return copy.deepcopy(value, {id(each): each for each in _shared_parts(value, _DEEPEST)})
     except (TypeError, RuntimeError, NotImplementedError):
         return None
+
+
+def _shared_parts(value: Any, depth: int) -> Iterator[Any]:
+    if isinstance(value, torch.Tensor | np.ndarray):
+        # A small one may be shuffled in place.
+        yield from [value] if value.nbytes > _SHARED_BYTES else ()
+    elif isinstance(value, list | tuple):
+        for entry in value[:_DEEPEST] if depth else ():
+            yield from _shared_parts(entry, depth - 1)
+    elif isinstance(value, torch.nn.Module) or _is_dataset(value):
+        yield value
+    elif depth:
+        for attribute in getattr(value, "__dict__", {}).values():
+            yield from _shared_parts(attribute, depth - 1)
+
+
+def _is_dataset(value: Any) -> bool:
+    return hasattr(value, "__getitem__") and not (is_stream(value) or isinstance(value, Mapping | Sequence))
 
 
 def _pinned(batch: Any) -> Any:

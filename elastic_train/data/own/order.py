@@ -17,7 +17,7 @@ import torch
 
 from elastic_train.config import ConfigError
 from elastic_train.data import read_monitor
-from elastic_train.data.own.given import GivenData, copy_without, set_epoch
+from elastic_train.data.own.given import GivenData, private_copy, set_epoch
 
 _AT_ONCE = 256
 
@@ -57,14 +57,15 @@ class SamplerOrder:
         self._first: int
         """The number of the first batch that is kept."""
         self._first_generators = _present_generators()
-        self._unused = copy_without((given.sampler, given.loader.generator), given.dataset)
+        self._given_parts = given.sampler, given.loader.generator
+        self._unused = private_copy(self._given_parts)
         """None: the sampler has no copy, so all its batches are kept."""
-        self._begin(given.sampler, given.loader.generator)
+        self._begin()
 
     def at(self, number: int) -> Drawn:
         if number < self._first:
             # A replica whose share lags behind has first read towards its peers.
-            self._begin(*copy_without(self._unused, self._given.dataset))
+            self._begin()
         while number >= self._first + len(self._kept):
             others = self._generators.swap()
             try:
@@ -81,7 +82,8 @@ class SamplerOrder:
         """Declare that no batch before this one is needed any more."""
         self._needed = 0 if self._unused is None else number
 
-    def _begin(self, sampler: Iterable[Any], generator: torch.Generator | None) -> None:
+    def _begin(self) -> None:
+        sampler, generator = private_copy(self._unused) or self._given_parts
         self._generators = self._first_generators
         self._batches = _batches_of(self._given, sampler, generator)
         self._kept = deque()

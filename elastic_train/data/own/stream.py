@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from elastic_train.config import ConfigError
 from elastic_train.data import read_monitor
 from elastic_train.data.own.digest import digest_of
-from elastic_train.data.own.given import GivenData, copy_without, set_epoch
+from elastic_train.data.own.given import GivenData, private_copy, set_epoch
 from elastic_train.data.own_dataset import seed_generators
 
 _PROBED = 3
@@ -72,18 +72,17 @@ class StreamReader:
     def __init__(self, given: GivenData, seed: int, *, window: int, mark_every: int) -> None:
         self._given = given
         self._stream = stream = given.dataset
+        """A copy of the script's, unless that has none."""
         self._seed = seed
         self._window = window
         self._mark_every = mark_every
         self._has_state = hasattr(stream, "state_dict") and hasattr(stream, "load_state_dict")
         self._is_resumable = False
         self._first_state = self._state()
-        self._unused: Any = None
-        """A copy of a stream without a state, which may have a generator that its reading moves."""
         self._kept: dict[int, _Read] = {}
         self._marks: list[Mark] = []
         self._next = 0
-        self._batches = self._read_from(0, 0, 0)
+        self._batches: Iterator[_Read] = iter(())
 
     def read(self, task: StreamTask) -> ReadStream:
         samples = self._find(task).samples
@@ -101,14 +100,14 @@ class StreamReader:
         return self._find(StreamTask(max(min(self._kept), min(number, self._next + reach)))).epoch
 
     def probe(self) -> StreamProbe:
-        if not self._has_state:
-            self._unused = _copy_of(self._stream)
+        """Call it first, in the process that reads."""
+        self._open(0, 0, 0)
         self._find(StreamTask(0))
         state = self._state()
         first = [self._find(StreamTask(number)) for number in range(_PROBED)]
         if self._has_state:
             self._is_resumable = self._gives(Mark(1, digest_of(first[1].samples), 0, 0, state), 1, 0, state)
-            self._open(0, 0, 0, self._first_state)
+            self._open(0, 0, 0)
         return StreamProbe(digest_of([batch.samples for batch in first]), self._is_resumable)
 
     def _find(self, task: StreamTask) -> _Read:
@@ -117,7 +116,7 @@ class StreamReader:
             if mark is not None and (number < self._next or self._next <= mark.number):
                 self._return_to(mark)
             elif number < self._next:
-                self._open(0, 0, 0, self._first_state)
+                self._open(0, 0, 0)
             self._advance(number)
         return self._kept[number]
 
@@ -131,26 +130,32 @@ class StreamReader:
                 return
         # A stream that counts its epochs itself can only be read from the first on.
         for number, epoch in dict.fromkeys([(mark.epoch_begins, mark.epoch), (0, 0)]):
-            if self._gives(mark, number, epoch, self._first_state):
+            if self._gives(mark, number, epoch):
                 return
         raise ConfigError(
             f"batch {mark.number} of the script's stream has other samples here than in the run so far: give every "
             "replica and every resume the same data, and give the stream's generators a seed"
         )
 
-    def _gives(self, mark: Mark, number: int, epoch: int, state: Any) -> bool:
+    def _gives(self, mark: Mark, number: int, epoch: int, state: Any = None) -> bool:
         """Return whether the stream has the mark's batch, if it is read from that state on."""
         self._open(number, epoch, min(number, mark.epoch_begins), state)
         self._advance(mark.number)
         return digest_of(self._kept[mark.number].samples) == mark.digest
 
-    def _open(self, number: int, epoch: int, epoch_begins: int, state: Any) -> None:
+    def _open(self, number: int, epoch: int, epoch_begins: int, state: Any = None) -> None:
+        self._renew()
         if state is not None:
             self._stream.load_state_dict(copy.deepcopy(state))
-        elif self._unused is not None:
-            self._stream = _copy_of(self._unused)
         self._kept, self._marks, self._next = {}, [], number
         self._batches = self._read_from(number, epoch, epoch_begins)
+
+    def _renew(self) -> None:
+        """Make the stream what it was when the script gave it."""
+        if (unused := private_copy(self._given.dataset)) is not None:
+            self._stream = unused
+        elif self._has_state:
+            self._stream.load_state_dict(copy.deepcopy(self._first_state))
 
     def _advance(self, number: int) -> None:
         monitor = read_monitor.current()
@@ -165,8 +170,7 @@ class StreamReader:
         size = given.batch_size or 1
         least = size if given.loader is not None and given.loader.drop_last else 1
         for epoch in count(first_epoch):
-            set_epoch(self._stream, epoch)
-            samples = self._samples(is_at_start=number == epoch_begins)
+            samples = self._samples(epoch, is_at_start=number == epoch_begins)
             while True:
                 # In every process, the stream draws the same numbers for a batch.
                 seed_generators(self._seed, "stream", number)
@@ -183,20 +187,17 @@ class StreamReader:
                 raise ConfigError(f"the stream of run.batches is empty in epoch {epoch}")
             epoch_begins = number
 
-    def _samples(self, *, is_at_start: bool) -> Iterator[Any]:
+    def _samples(self, epoch: int, *, is_at_start: bool) -> Iterator[Any]:
+        set_epoch(self._stream, epoch)
         is_empty = True
         for sample in self._stream:
             is_empty = False
             yield sample
-        if is_empty and is_at_start and self._has_state:
-            # It goes on from its state, which is at the end of the last epoch.
-            self._stream.load_state_dict(copy.deepcopy(self._first_state))
+        if is_empty and is_at_start:
+            # It goes on from where it is, which is the end of the last epoch.
+            self._renew()
+            set_epoch(self._stream, epoch)
             yield from self._stream
 
     def _state(self) -> Any:
         return copy.deepcopy(self._stream.state_dict()) if self._has_state else None
-
-
-def _copy_of(stream: Any) -> Any:
-    arrays = (value for value in getattr(stream, "__dict__", {}).values() if hasattr(value, "shape"))
-    return copy_without(stream, *arrays)

@@ -8,7 +8,7 @@ import signal
 from collections.abc import Callable, Hashable, Iterable
 from concurrent.futures import Future, ProcessPoolExecutor, wait
 from concurrent.futures.process import BrokenProcessPool
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar, cast
 
 import torch
 import torch.multiprocessing  # It lets tensors pass between processes in shared memory.
@@ -91,10 +91,9 @@ class Workers:
             try:
                 return method(self._reader, *arguments)
             finally:
-                # These are the reader's own, such as a cache, and not the script's.
-                self._attributes.ignored = {*self._attributes.ignored, *self._attributes.take_changes()}
+                self._ignore(self._attributes.take_changes())
         try:
-            return self._await(self._submit(method, *arguments))
+            return cast(_Result, self._await(self._submit(method, *arguments)))
         except BrokenProcessPool:
             # As in ``read``.
             method(self._reader, *arguments)
@@ -110,13 +109,19 @@ class Workers:
         if self._pool is not None:
             self._pool.shutdown(cancel_futures=True)
 
-    def _await(self, result: Future[_Result]) -> _Result:
+    def _ignore(self, paths: Iterable[str]) -> None:
+        """What reading changes, such as a cache, is each process's own."""
+        self._attributes.ignored.update(paths)
+
+    def _await(self, result: Future[Any]) -> Any:
         """A stream may be read for hours before a batch, which is no hang."""
         progress = self._progress.value
         while not wait([result], _POLL_S).done:
             if progress != (progress := self._progress.value):
                 read_monitor.current().record_progress()
-        return result.result()
+        value, changed = result.result()
+        self._ignore(changed)
+        return value
 
     def _submit(self, method: Callable[..., Any], *arguments: Any) -> Future[Any]:
         assert self._pool is not None
@@ -127,6 +132,7 @@ class _WorkerMonitor(read_monitor.ReadMonitor):
     """Stands for the parent's, which writes to the parent's heartbeat."""
 
     def __init__(self, progress: Any) -> None:
+        self.skipped = read_monitor.current().skipped
         self._progress = progress
 
     def record_progress(self) -> None:
@@ -155,7 +161,8 @@ def _become_worker(workers: Workers, given: GivenData, count: int, started: Any,
         torch_worker._worker_info = None
 
 
-def _call_in_worker(changes: Changes, method: Callable[..., Any], *arguments: Any) -> Any:
+def _call_in_worker(changes: Changes, method: Callable[..., Any], *arguments: Any) -> tuple[Any, list[str]]:
     (workers,) = _workers_of_parent
     workers._attributes.apply(changes)
-    return method(workers._reader, *arguments)
+    workers._attributes.take_changes()
+    return method(workers._reader, *arguments), list(workers._attributes.take_changes())

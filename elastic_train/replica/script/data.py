@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from elastic_train.config import ConfigError
 from elastic_train.data import read_monitor
-from elastic_train.data.own.changes import Attributes, Changes
+from elastic_train.data.own.changes import Attributes, Changes, is_plain
 from elastic_train.data.own.digest import digest_of
 from elastic_train.data.own.given import GivenData
 from elastic_train.data.own.order import SamplerOrder
@@ -176,7 +176,7 @@ class OwnData(ScriptData):
         if self._given.is_stream:
             # A replica whose share lags behind must not lose its own position.
             return self._workers.call(StreamReader.epoch_near, self._number(place), self.shape.batches)
-        return self.first_time(place) // self._size
+        return self._number(place) // self._size
 
     def release(self, place: int) -> None:
         """Declare that the run has trained all places before this one."""
@@ -194,7 +194,12 @@ class OwnData(ScriptData):
                 self.release(place)
                 self._order.at(self._number(place))
             elif not self._is_resumable:
-                self._workers.call(StreamReader.seek, self._task((place,)))
+                self.keep_up(place)
+
+    def keep_up(self, place: int) -> None:
+        """Read a stream on without taking a batch, so that this replica can take one over at any step."""
+        if self._given.is_stream:
+            self._workers.call(StreamReader.seek, self._task((place,)))
 
     def state_dict(self) -> dict[str, Any]:
         self._take_changes()
@@ -252,7 +257,7 @@ class OwnData(ScriptData):
         by_rank = [text.split(" ") for text in gather(own)]
         sizes, orders, contents = (set(column) for column in zip(*by_rank, strict=True))
         contents = set() if "" in contents else contents
-        self._is_split = self.is_counted_in_batches and max(len(sizes), len(orders), len(contents)) > 1
+        self._is_split = max(len(sizes), len(orders), len(contents)) > 1
         self._is_even = len(sizes) == 1 and size > 0
         self.samples = sum(int(each[0]) for each in by_rank) if self._is_split else size
         self.digest = digest_of(sorted(orders | contents)) if contents else ""
@@ -261,7 +266,7 @@ class OwnData(ScriptData):
         return drawn if self._given.is_batched else [drawn]
 
     def _number(self, place: int) -> int:
-        """Return which of this rank's batches lies at a place."""
+        """Return which of this rank's batches or samples lies at a place."""
         return self.first_time(place) // (self.shape.ranks if self._is_split else 1)
 
     def _task(self, places: Places) -> Any:
@@ -274,7 +279,7 @@ class OwnData(ScriptData):
         if self._order is not None:
             epoch, drawn = self._order.at(self._number(places[0]))
             return SampleTask(key, self._indices_of(drawn), epoch)
-        return SampleTask(key, indices_at(list(map(self.first_time, places)), self._size, self._order_seed))
+        return SampleTask(key, indices_at(list(map(self._number, places)), self._size, self._order_seed))
 
     def _mark_before(self, number: int) -> Mark | None:
         return self._marks.get(max((each for each in self._marks if each <= number), default=-1))
@@ -287,14 +292,15 @@ class OwnData(ScriptData):
                 f"epoch cannot have each once: {_NEXT_STAGE}"
             )
         changes = self._attributes.take_changes()
-        for path in [path for path in changes if path.startswith(("sampler", "stream"))]:
-            del changes[path]
-            # The run has told it of the epoch already.
-            if not path.endswith(".epoch"):
-                self.problem = (
-                    f"the script changes {path} in its loop, so a restarted replica would get other batches: compute "
-                    f"it in a method set_epoch, or {_NEXT_STAGE}"
-                )
+        for path, value in list(changes.items()):
+            if not (path.startswith(("dataset", "collate_fn")) and is_plain(value)):
+                del changes[path]
+                # The run tells its own copy of the epoch.
+                if not path.endswith(".epoch"):
+                    self.problem = (
+                        f"the script changes {path} in its loop, which a restarted replica would not get: change only "
+                        f"numbers, strings or arrays of a dataset, use a method set_epoch, or {_NEXT_STAGE}"
+                    )
         if changes:
             self._changes |= changes
             self._workers.pass_on(self._changes)

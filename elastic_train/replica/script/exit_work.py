@@ -33,6 +33,11 @@ def join_threads() -> None:
     threading._shutdown()  # type: ignore[attr-defined]
 
 
+def drop_exit_handlers() -> None:
+    """Let ``do_exit_work`` run none."""
+    atexit._clear()
+
+
 def do_exit_work() -> None:
     """Run the exit handlers, among them those of logging and multiprocessing. Then release what the script holds."""
     atexit.unregister(_OfMonarch())  # type: ignore[arg-type]

@@ -28,9 +28,10 @@ from elastic_train.config.script import with_steps
 from elastic_train.config.torchtitan_schema import OPEN_LENGTH
 from elastic_train.futures import T
 from elastic_train.replica.health.heartbeat import Phase
-from elastic_train.replica.incarnation import ScriptEnd, TrainEnd
+from elastic_train.replica.incarnation import ScriptEnd, TrainEnd, TrainResult
 from elastic_train.replica.loop import TrainingLoop
 from elastic_train.replica.rank_services import RankServices
+from elastic_train.replica.script.exit_work import drop_exit_handlers
 from elastic_train.replica.script.process import start_script
 from elastic_train.replica.script.stages import FinishedStage
 from elastic_train.replica.script.trainer import ScriptTrainer
@@ -133,6 +134,9 @@ class ScriptThread:
     def close(self) -> None:
         if self._trainer is not None:
             self.call(self.loop.close)
+        if self._trainer is not None and self._trainer.steps and self._trainer.steps.end is TrainResult.FINISHED:
+            # Another replica has run the script to its end. A handler that saves would write over that one's result.
+            drop_exit_handlers()
         if not self._has_ended:
             self._requests.put(_Request(_close_script, runtime.Future()))
             # The supervisor limits this wait.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from contextlib import closing
@@ -25,6 +26,8 @@ from elastic_train.data.position import ShardPosition
 from elastic_train.device import read_scalars
 from elastic_train.diloco.int_record import float_bits, float_of
 from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.lighthouse.registry_client import RegistryClient
+from elastic_train.net.tls import tls_of
 from elastic_train.replica.drain_request import DrainRequest
 from elastic_train.replica.evaluation.evaluator import Evaluator, MeanLoss
 from elastic_train.replica.health.failure import ReplicaFailure
@@ -33,6 +36,7 @@ from elastic_train.replica.loop import TrainingLoop
 from elastic_train.replica.rank_services import RankServices
 from elastic_train.replica.rank_setup import lift_collective_timeouts
 from elastic_train.replica.resource_use import ResourceMeter
+from elastic_train.replica.script.data import OwnData
 from elastic_train.replica.script.state import ScriptState
 from elastic_train.replica.script.step import ScriptStep, run_evaluation
 from elastic_train.replica.steps import StepParts, Steps
@@ -43,6 +47,8 @@ if TYPE_CHECKING:
 
 Evaluate = Callable[[], "float | torch.Tensor"]
 
+_NEAR_S = 1.0
+"""What a joiner may still have to read while its peers wait."""
 _CHANGED_IN_EVALUATION = (
     "warning: `evaluate` has changed the script's state, but only on one replica, and the next evaluation may be "
     "another's: keep a value such as the best loss in a file instead"
@@ -155,11 +161,24 @@ class ScriptTrainer:
         shards = self.state.dataloader.committed.to_list()
         return len(shards) * min(ShardPosition(*row).samples for row in shards)
 
-    def any_batch(self) -> Batch:
+    def first_batch(self) -> Batch:
         """Return the data's first batch, and move no position."""
         loader = self._loader.build(**self._loader_settings)
         with closing(loader):
             return next(iter(loader))
+
+    def approach_peers(self, data: OwnData, first_step: int) -> None:
+        """On a joiner: read up to its peers, which train on meanwhile, for as long as that shortens the gap."""
+        incarnation = self.context.incarnation
+        step, took_s = incarnation.reached_step, math.inf
+        while True:
+            began = runtime.monotonic()
+            data.approach(max(0, step - first_step) * data.step_places)
+            before_s, took_s = took_s, runtime.monotonic() - began
+            if not _NEAR_S < took_s < 0.9 * before_s:
+                return
+            registry = RegistryClient(incarnation.registry, incarnation.token, tls=tls_of(incarnation.config.peer_ckpt))
+            step = max(step, self.context.schedule.start(registry.fetch_holdings().head_step))
 
     def stop_for(self, problem: str) -> None:
         """End the run for a mistake of its script, but first let it write the last commit. Any rank may call it."""

@@ -2,6 +2,7 @@
 
 import errno
 import random
+import sys
 from contextlib import closing
 
 import datasets
@@ -193,6 +194,55 @@ def test_ranks_with_loaders_of_their_own_keep_their_batches():
         assert (whole.read((3,)), whole.samples) == ([12, 13, 14, 15], 10)
 
 
+def test_ranks_with_parts_of_a_dataset_each_go_through_their_own():
+    with data_of(range(10), 2, shape=StepShape(1, ranks=2), others=["10 another part"]) as data:
+        epoch = [sample for first in range(1, 20, 4) for sample in data.read((first, first + 2))]
+
+        assert (sorted(epoch), data.samples, data.epoch_at(20)) == ([*range(10)], 20, 1)
+
+
+class Lazy(Augmented):
+    def __init__(self):
+        self.file, self.order, self._limit, self.transform = None, list(range(100)), 100, abs
+
+    def __getitem__(self, index):
+        self.file = self.file or sys.stdin or sys.stdout
+        return min(self.order[-1], self._limit)
+
+
+def test_workers_get_private_and_in_place_changes_but_no_open_file():
+    with data_of(dataset := Lazy(), workers=1) as data:
+        dataset[0]
+        dataset._limit = 50
+        assert data.read((0,)) == [50]
+        dataset.order.reverse()
+        assert (data.read((1,)), data.problem) == ([0], "")
+
+        dataset.transform = lambda sample: sample
+        data.read((2,))
+        assert "the script changes dataset.transform in its loop" in data.problem
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_what_the_script_does_with_its_loader_meanwhile_changes_no_batch(workers):
+    class Buckets:
+        def __init__(self):
+            self.generator = torch.Generator().manual_seed(0)
+
+        def __iter__(self):
+            self.batches = torch.randperm(600, generator=self.generator).view(-1, 2).tolist()
+            return iter(self.batches)
+
+    loaders = [DataLoader(range(600), batch_sampler=Buckets(), collate_fn=list, num_workers=workers) for _ in "ab"]
+    with data_of(loaders[0]) as first, data_of(loaders[1]) as evaluating:
+        torch.rand(3, generator=loaders[1].batch_sampler.generator)
+        batch = first.read((700,))
+
+        assert (evaluating.read((700,)), evaluating.read((701,)) and evaluating.problem) == (batch, "")
+    with data_of(loaders[0]) as next_stage:
+        assert next_stage.read((700,)) == batch
+
+
 class Scaled(Augmented):
     def __init__(self):
         self.factor, self.offsets, self.cache = 1, torch.zeros(20), {}
@@ -238,12 +288,14 @@ SAMPLES = 301
 class Counted(IterableDataset):
     """It goes on from its state, and so is empty after its end."""
 
+    reads = 0
+
     def __init__(self):
-        self.at = self.reads = 0
+        self.at = 0
 
     def __iter__(self):
         while self.at < SAMPLES:
-            self.at, self.reads = self.at + 1, self.reads + 1
+            self.at, Counted.reads = self.at + 1, Counted.reads + 1
             yield self.at - 1
 
     def state_dict(self):
@@ -294,7 +346,8 @@ def test_fuzz_each_sample_of_a_stream_comes_once_in_an_epoch_through_a_restart(n
 
 
 def test_a_joiner_reads_only_a_few_steps_of_a_stream_with_a_state():
-    with data_of(Counted(), 1, workers=1) as donor, data_of(stream := Counted(), 1) as joiner:
+    with data_of(Counted(), 1, workers=1) as donor, data_of(Counted(), 1) as joiner:
+        before = Counted.reads
         for place in range(0, 280, 2):
             donor.read((place,), [(place + 2,)])
         donor.release(280)
@@ -302,7 +355,18 @@ def test_a_joiner_reads_only_a_few_steps_of_a_stream_with_a_state():
         heal(joiner, donor)
 
         assert joiner.read((281,)) == [281]
-        assert stream.reads < 40
+        assert 0 < Counted.reads - before < 40
+
+
+@pytest.mark.parametrize("name", STREAMS)
+def test_each_stage_begins_a_stream_anew_however_far_its_process_has_read(name):
+    with data_of(stream := STREAMS[name](), 4) as first:
+        batches = [first.read((place,)) for place in range(9)]
+    if isinstance(stream, datasets.IterableDataset):
+        next(iter(stream))
+
+    with data_of(stream, 4) as second:
+        assert [second.read((place,)) for place in range(9)] == batches
 
 
 def test_a_stream_that_has_changed_since_is_refused():
