@@ -20,9 +20,9 @@ from elastic_train.config import ConfigError
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.replica.script.state_encoding import (
     MISSING,
-    Beginning,
-    Decoder,
-    Encoder,
+    FirstValues,
+    ValueDecoder,
+    ValueEncoder,
     can_be_filled,
     flat_copy,
     has_state_dict,
@@ -45,20 +45,20 @@ class ScriptState:
         self,
         objects: Mapping[str, Any],
         device: torch.device,
+        group: ReplicaGroup,
         *,
-        entries: dict[str, Any] | None = None,
+        entries: dict[Any, Any] | None = None,
         stand_ins: Mapping[str, Any] = MappingProxyType({}),
         shared: Callable[[], Mapping[str, Any]] = dict,
-        group: ReplicaGroup | None = None,
     ) -> None:
         """
         Args:
             objects: by their names in messages.
             device: gets the tensors that were on an accelerator, and that the script lacks.
+            group: of the replica's ranks, whose states may differ.
             entries: the script's own dict of further objects, which it may change in its loop.
             stand_ins: for some keys of that, the object to carry instead, such as an empty dict.
             shared: returns the tensors and optimizers that the run carries itself, by name.
-            group: of the replica's ranks, whose states may differ.
 
         Raises:
             ConfigError: an object is or has something that cannot be carried.
@@ -75,7 +75,7 @@ class ScriptState:
                     f"{name} is a {type(value).__name__}, which a restarted replica cannot get: pass an object with "
                     "state_dict and load_state_dict, or keep the value in a dict"
                 )
-        self._beginning = Beginning()
+        self._beginning = FirstValues()
         if problems := self._encode()[1].problems:
             raise ConfigError(problems[0])
         self._beginning.is_complete = True
@@ -85,7 +85,7 @@ class ScriptState:
     def tensors(self) -> dict[str, torch.Tensor]:
         """A checkpoint takes a name from any one rank. So what differs from rank 0's gets a name of its own."""
         tensors = self._own_tensors()
-        if self._group is None or self._group.ranks == 1:
+        if self._group.ranks == 1:
             return tensors
         rank, whole = self._group.rank, {name: t for name, t in tensors.items() if not isinstance(t, DTensor)}
         hashes = {name: hash_tensors({f"{name} {t.dtype} {t.shape}": t}) for name, t in whole.items()}
@@ -109,8 +109,7 @@ class ScriptState:
         affordable = math.ceil(_TIME_PER_CHECK * (self._checked_at - began) / max(step_s, 1e-6))
         # The first steps take longer than the later ones, and one search may have been held up.
         every = max(1, min(affordable, 2 * self._check_every))
-        if self._group is not None:
-            every, problem = max(self._group.gather_int(every)), max(self._group.gather_texts(problem))
+        every, problem = max(self._group.gather_int(every)), max(self._group.gather_texts(problem))
         self._check_every = self._steps_to_check = every
         return problem
 
@@ -124,14 +123,14 @@ class ScriptState:
 
     def load(self, tensors: Mapping[str, torch.Tensor]) -> None:
         def stored(name: str) -> torch.Tensor:
-            own = _of_rank(self._group.rank if self._group else 0, name)
+            own = _of_rank(self._group.rank, name)
             return tensors[own if own in tensors else name]
 
         content = json.loads(stored(_JSON).numpy().tobytes())
         first_names, keys = content.pop(_ENTRIES, None) or (list(content), list(self._entries))
         if differing := sorted(set(first_names) ^ set(self._first_names)):
             raise StateMismatch(f"only one of this script and the run so far has {' and '.join(differing)}")
-        decoder = Decoder(stored, self._shared(), self._device)
+        decoder = ValueDecoder(stored, self._shared(), self._device)
 
         def load(name: str, own: Any) -> Any:
             # Release 0.4 stored an object as its bare state.
@@ -152,8 +151,8 @@ class ScriptState:
         entries = {_entry_name(key): self._stand_ins.get(key, value) for key, value in self._entries.items()}
         return entries | dict(self._objects)
 
-    def _encode(self) -> tuple[dict[str, Any], Encoder]:
-        encoder = Encoder(self._beginning, self._shared())
+    def _encode(self) -> tuple[dict[str, Any], ValueEncoder]:
+        encoder = ValueEncoder(self._beginning, self._shared())
         content = {name: encoder.encode(value, name) for name, value in self._named().items()}
         keys = [key for key in self._entries if isinstance(key, str | int)]
         if len(keys) < len(self._entries):
@@ -169,7 +168,6 @@ class ScriptState:
 
     def _sized_as_first(self, values: list[int]) -> list[int]:
         """Return as many numbers as rank 0 has, for its broadcast."""
-        assert self._group is not None
         count = self._group.broadcast_int(len(values))
         return [0] * count if self._group.rank else values
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import copy
 import dataclasses
-import random
 import weakref
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
@@ -25,6 +24,7 @@ import torch
 from torch import nn
 from torch.distributed.tensor import DTensor
 
+from elastic_train import runtime
 from elastic_train.tensors.shards import local
 
 MISSING: Any = object()
@@ -46,7 +46,7 @@ _NO_UNPICKLING = (
 _TOO_LATE = "which a restarted replica cannot make by itself: put it into the state before run.batches"
 
 
-class Beginning:
+class FirstValues:
     """What the state had when the loop began. A restarted script has the same."""
 
     def __init__(self) -> None:
@@ -65,10 +65,10 @@ class Beginning:
         return first is not None and (first[0]() is tensor or first[1] == _address(tensor))
 
 
-class Encoder:
+class ValueEncoder:
     """Encodes the values of one state."""
 
-    def __init__(self, beginning: Beginning, shared: Mapping[str, Any]) -> None:
+    def __init__(self, beginning: FirstValues, shared: Mapping[str, Any]) -> None:
         """``shared`` are the tensors and optimizers that the run carries itself. Only their names are encoded."""
         self.tensors: dict[str, torch.Tensor] = {}
         self.problems: list[str] = []
@@ -150,7 +150,8 @@ class Encoder:
             raise _NotCarried(_NO_UNPICKLING)
         if isinstance(value, np.generic):
             return ["scalar", np.asarray(value).dtype.str, np.asarray(value).tobytes().hex()]
-        self.tensors[path] = torch.from_numpy(np.require(value, requirements="CWE").reshape(-1).view(np.uint8))
+        flat = np.require(np.asarray(value), requirements=["C", "W"]).reshape(-1)
+        self.tensors[path] = torch.from_numpy(flat.view(np.uint8))
         return ["array", path, value.dtype.str, list(value.shape), True, self._beginning.has(path, value)]
 
     def _entries(self, values: Iterable[Any], path: str) -> list[Any]:
@@ -166,7 +167,7 @@ class Encoder:
             return key
         if _identity(key) in self._shared:
             return ["shared", self._shared[_identity(key)]]
-        encoder = Encoder(Beginning(), {})
+        encoder = ValueEncoder(FirstValues(), {})
         encoded = encoder.encode(key, "")
         if encoder.problems or encoder.tensors:
             raise _NotCarried(f"with a {type(key).__name__} as a key, {_NO_UNPICKLING}")
@@ -181,7 +182,7 @@ class _NotCarried(Exception):
     """Has the end of a sentence that begins with a value's path and type."""
 
 
-class Decoder:
+class ValueDecoder:
     """Loads the values of one state."""
 
     def __init__(self, stored: Callable[[str], torch.Tensor], shared: Mapping[str, Any], device: torch.device) -> None:
@@ -216,7 +217,7 @@ class Decoder:
         elif isinstance(own, np.random.Generator):
             own.bit_generator.state = state
         else:
-            own.setstate(state) if isinstance(own, random.Random) else own.set_state(state)
+            own.setstate(state) if isinstance(own, runtime.Random) else own.set_state(state)
 
     def _load_new(self, kind: str, arguments: list[Any], own: Any, path: str) -> Any:
         if kind in ("tensor", "parameter"):
@@ -230,7 +231,7 @@ class Decoder:
         if kind == "object":
             generator, state = arguments
             if generator and not (_generator_of(own)[:1] == generator[:1] and self._take(own)):
-                own = _new_generator(*generator, self._device)
+                own = _new_generator(self._device, *generator)
             if generator or has_state_dict(own):
                 self.load_object(state, own, path)
             return own
@@ -247,7 +248,7 @@ class Decoder:
         return (self._load_mapping if kind in _MAPPINGS else self._load_sequence)(kind, arguments, own, path)
 
     def _load_mapping(self, kind: str, arguments: list[Any], own: Any, path: str) -> Any:
-        new = defaultdict(_FACTORIES[arguments.pop(0)]) if kind == "defaultdict" else _MAPPINGS[kind]()
+        new: Any = defaultdict(_FACTORIES[arguments.pop(0)]) if kind == "defaultdict" else _MAPPINGS[kind]()
         loaded = self._load_pairs(arguments, own if isinstance(own, dict) else {}, path)
         is_subclass = isinstance(own, dict) and kind == "dict" and type(own) not in (dict, OrderedDict, Counter)
         if is_subclass and self._is_in_object:
@@ -352,7 +353,7 @@ def state_of(value: Any) -> Any:
         return value.bit_generator.state
     if isinstance(value, np.random.RandomState):
         return value.get_state(legacy=False)
-    return value.getstate() if isinstance(value, random.Random) else value.get_state()
+    return value.getstate() if isinstance(value, runtime.Random) else value.get_state()
 
 
 def is_writable(tensor: torch.Tensor) -> bool:
@@ -367,23 +368,23 @@ def flat_copy(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def _generator_of(value: Any) -> list[str]:
-    """Return the arguments of ``_new_generator``; none for any other value."""
+    """Return the library and variant for ``_new_generator``; none for any other value."""
     if isinstance(value, np.random.Generator):
         return ["numpy", type(value.bit_generator).__name__]
     if isinstance(value, torch.Generator):
         return ["torch", value.device.type]
     if isinstance(value, np.random.RandomState):
         return ["legacy", ""]
-    return ["python", ""] if type(value) is random.Random else []
+    return ["python", ""] if type(value) is runtime.Random else []
 
 
-def _new_generator(library: str, variant: str, device: torch.device) -> Any:
+def _new_generator(device: torch.device, library: str, variant: str) -> Any:
     if library == "numpy":
         kinds: dict[str, Any] = {kind.__name__: kind for kind in np.random.BitGenerator.__subclasses__()}
         return np.random.Generator(kinds[variant]())
     if library == "torch":
         return torch.Generator("cpu" if variant == "cpu" else device)
-    return np.random.RandomState() if library == "legacy" else random.Random()
+    return np.random.RandomState() if library == "legacy" else runtime.Random()
 
 
 def _attributes(value: Any) -> dict[str, Any]:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -58,15 +59,11 @@ class ScriptStep:
         *,
         data: ScriptData,
         clip: float | None,
-        group: ReplicaGroup | None,
+        group: ReplicaGroup,
         as_release_0_4: bool = False,
     ) -> None:
-        """
-        Args:
-            group: of the replica's ranks; None for a process that trains alone.
-        """
         self.passes, self.divisible_rows = data.passes, data.divisible_rows
-        self._ranks = group.ranks if group else 1
+        self._group, self._ranks = group, group.ranks
         outside = parameters_outside(model, optimizers, self._ranks)
         teachers = [] if as_release_0_4 else _teachers(model, state.values())
         self.model = SharedModel(model, outside, teachers, passes=self.passes, as_release_0_4=as_release_0_4)
@@ -80,7 +77,6 @@ class ScriptStep:
         self.is_logged: Callable[[], bool] = lambda: False
         self.note: Callable[[str], None] = lambda text: None
         self.data = data
-        self._gather_int: Callable[[int], list[int]] = group.gather_int if group else lambda value: [value]
         self.optimizers.carry_numbers()
         self._all_parameters = list(self.model.parameters())
         self._parameters = [parameter for parameter in self._all_parameters if parameter.requires_grad]
@@ -111,7 +107,7 @@ class ScriptStep:
         self._statistics: torch.Tensor | None = None
         """The sum of what those passes have left of them."""
         self._statistics_group = None if as_release_0_4 else group
-        """The ranks that share them."""
+        """The ranks that share them. In a run of release 0.4 each has its own."""
         self._teacher_hashes: dict[str, int] = {}
         """From the beginning of the running pass, if that is checked."""
         self._slot: int | None = None
@@ -250,7 +246,7 @@ class ScriptStep:
     # -- for the training loop
 
     def read(self, batches: Iterable[Batch]) -> list[list[Batch]]:
-        return self.data.group(batches)
+        return [[batch] for batch in islice(batches, self.passes)]
 
     def begin_step(self, by_pass: Sequence[Sequence[Batch]]) -> torch.Tensor:
         self._is_alone = True
@@ -260,7 +256,7 @@ class ScriptStep:
     @torch.no_grad()
     def finish_step(self, results: Sequence[PassResult]) -> StepResult:
         self._is_alone, self._was_alone, is_logged = False, True, self.is_logged()
-        weight = sum(self._gather_int(sum(result.labels for result in results)))
+        weight = sum(self._group.gather_int(sum(result.labels for result in results)))
         factor = self._ranks / (weight or self._ranks)
         gradients = [parameter.grad for parameter in self._parameters if parameter.grad is not None]
         if gradients and factor != 1:

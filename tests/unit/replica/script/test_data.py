@@ -17,6 +17,7 @@ from elastic_train.config import ConfigError
 from elastic_train.data import read_monitor
 from elastic_train.data.own.digest import digest_of
 from elastic_train.data.own.given import GivenData
+from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.replica.script.data import OwnData, StepShape
 from elastic_train.replica.script.state import ScriptState
 
@@ -28,7 +29,7 @@ def data_of(dataset, batch_size=None, *, workers=0, shape=StepShape(1, replicas=
 
 
 def heal(joiner, donor):
-    states = [ScriptState({"data": each}, torch.device("cpu")) for each in (joiner, donor)]
+    states = [ScriptState({"data": each}, torch.device("cpu"), ReplicaGroup(1)) for each in (joiner, donor)]
     states[0].load(states[1].export())
 
 

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from torch.optim import lr_scheduler
 
 from elastic_train.config import ConfigError
+from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.replica.script.state import ScriptState
 from elastic_train.tensors.shards import StateMismatch
 
@@ -30,7 +31,7 @@ VALUES = st.recursive(
 
 
 def state_of(objects):
-    return ScriptState(objects, torch.device("cpu"))
+    return ScriptState(objects, torch.device("cpu"), ReplicaGroup(1))
 
 
 def described(value):
@@ -135,7 +136,7 @@ def test_a_tensor_that_the_joiner_has_not_made_yet_goes_to_its_device():
     sent = state_of({"kept": {"host": torch.zeros(2), "device": torch.zeros(2, device="meta")}}).tensors()
     sent["kept['device']"], received = torch.zeros(2), {}
 
-    ScriptState({"kept": received}, torch.device("meta")).load(sent)
+    ScriptState({"kept": received}, torch.device("meta"), ReplicaGroup(1)).load(sent)
 
     assert {name: tensor.device.type for name, tensor in received.items()} == {"host": "cpu", "device": "meta"}
 
@@ -173,7 +174,7 @@ def test_entries_that_only_begin_as_one_tensor_part_and_leave_that_tensor_alone(
     def script():
         zeros, weight = torch.zeros(2), torch.nn.Parameter(torch.ones(2))
         sums = {"all": zeros, "logged": zeros, "best": weight.detach(), "weight": weight, "by": {weight: 0}}
-        state = ScriptState({"sums": sums}, torch.device("cpu"), shared=lambda: {"weight": weight})
+        state = ScriptState({"sums": sums}, torch.device("cpu"), ReplicaGroup(1), shared=lambda: {"weight": weight})
         return SimpleNamespace(**locals())
 
     donor, joiner = script(), script()
@@ -199,7 +200,7 @@ class Progress:
 def test_ordinary_objects_arrive_with_their_types_also_if_the_loop_has_added_them():
     def script():
         entries = {"progress": Progress(), "noise": torch.Generator(), "nested": {"by": defaultdict(lambda: 7)}}
-        return entries, ScriptState({}, torch.device("cpu"), entries=entries)
+        return entries, ScriptState({}, torch.device("cpu"), ReplicaGroup(1), entries=entries)
 
     (sent, donor), (received, joiner) = script(), script()
     own = dict(received)
@@ -265,7 +266,7 @@ def test_the_search_for_problems_becomes_rare_if_it_takes_long(monkeypatch):
     clock = itertools.count()
     monkeypatch.setattr("elastic_train.runtime.monotonic", lambda: next(clock))
     searches = []
-    state = ScriptState({}, torch.device("cpu"), shared=lambda: searches.append(1) or {})
+    state = ScriptState({}, torch.device("cpu"), ReplicaGroup(1), shared=lambda: searches.append(1) or {})
 
     for _ in range(2000):
         next(clock)
@@ -292,7 +293,7 @@ def test_a_checkpoint_keeps_the_states_of_two_ranks_apart_and_what_is_equal_once
 
     def ranks(seen):
         sent, kept = [], [{"ema": torch.ones(9) * max(seen), "seen": torch.tensor(n), "count": n} for n in seen]
-        return kept, [ScriptState({"kept": kept[at]}, torch.device("cpu"), group=Group(at, sent)) for at in (0, 1)]
+        return kept, [ScriptState({"kept": kept[at]}, torch.device("cpu"), Group(at, sent)) for at in (0, 1)]
 
     (_, writers), (loaded, readers) = ranks([3, 4]), ranks([0, 0])
     checkpoint = writers[0].tensors() | writers[1].tensors()

@@ -11,6 +11,7 @@ from elastic_train.config import ConfigError
 from elastic_train.diloco.gradients.model_state import WHOLE, ModelState
 from elastic_train.diloco.gradients.shares import MicroBatch
 from elastic_train.diloco.model_tensors import frozen_parameters
+from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.replica.script.state import ScriptState
 from elastic_train.replica.script.step import ScriptStep
 from tests.support import buffer_zoo
@@ -20,8 +21,9 @@ class Replica:
     def __init__(self, model, optimizer, passes=1, state=None, **options):
         self.model, self.optimizer = model, optimizer
         data = SimpleNamespace(passes=passes, divisible_rows=1, state_dict=dict, load_state_dict=lambda _: None)
-        self.parts = parts = ScriptStep(model, [optimizer], state or {}, data=data, clip=None, group=None, **options)
-        other = ScriptState({"run": parts}, parts.model.device, entries=state, shared=parts.live_objects)
+        group = ReplicaGroup(1)
+        self.parts = parts = ScriptStep(model, [optimizer], state or {}, data=data, clip=None, group=group, **options)
+        other = ScriptState({"run": parts}, parts.model.device, group, entries=state, shared=parts.live_objects)
         self.state = ModelState([parts.model], [optimizer], other=other)
 
     def backward(self, batch):
