@@ -6,7 +6,6 @@ A place is a sample of a dataset, or a whole batch of a loader or a stream (``da
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from itertools import islice
 from typing import Any, NamedTuple
 
 from elastic_train.config import ConfigError
@@ -57,9 +56,6 @@ class ScriptData:
         self.shape = shape
         self.passes = shape.accumulate
         self.step_places = shape.batches * rows
-
-    def group(self, batches: Iterable[Any]) -> list[list[Any]]:
-        return [[batch] for batch in islice(batches, self.passes)]
 
     def state_dict(self) -> dict[str, Any]:
         return {"samples": self.samples}
