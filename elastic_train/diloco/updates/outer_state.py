@@ -141,7 +141,7 @@ class _Overlap(NamedTuple):
 class FlatFragment:
     """The trained parameters of one fragment, as a flat range of numbers, and their outer state.
 
-    The persistent buffers are at the end of the range. All methods treat them as parameters.
+    The persistent buffers are at the end of the range. All methods but ``update_size`` treat them as parameters.
     """
 
     def __init__(
@@ -279,15 +279,17 @@ class FlatFragment:
         """Return the pseudo-gradient's Euclidean norm and its largest magnitude; infinities if it is not finite.
 
         One pass on the parameters' device computes it piece by piece, and waits for that device once. What
-        rounding to a coarser type than float32 can explain is left out.
+        rounding to a coarser type than float32 can explain is left out. Buffers need only be finite: no learning rate
+        bounds their steps, and a running variance has the size of the data.
         """
         size = _HOST_PIECE if self.parameter_device.type == "cpu" else _DEVICE_PIECE
         scratch = torch.empty(min(size, self.numel), dtype=torch.float32, device=self.parameter_device)
         spans, start = [], 0
         for suits_kernels, views in groupby(self._views, self._suits_kernels):
-            stop = start + sum(view.numel() for view in views)
+            stop = min(start + sum(view.numel() for view in views), self.buffers_start)
             spans += [] if suits_kernels else [slice(at, min(at + size, stop)) for at in range(start, stop, size)]
             start = stop
+        of_buffers = [slice(at, min(at + size, self.numel)) for at in range(self.buffers_start, self.numel, size)]
 
         def magnitudes(span: slice) -> torch.Tensor:
             values = scratch[: span.stop - span.start]
@@ -301,17 +303,20 @@ class FlatFragment:
             return values
 
         figures = read_scalars(
-            figure for values in map(magnitudes, spans) for figure in (torch.dot(values, values), values.amax())
+            figure
+            for values in map(magnitudes, spans + of_buffers)
+            for figure in (torch.dot(values, values), values.amax())
         )
         measured = list(zip(figures[0::2], figures[1::2], strict=True))
         on_host = [
             size
-            for view, at, _ in self._pieces(0, self.numel)
+            for view, at, _ in self._pieces(0, self.buffers_start)
             if self._suits_kernels(view)
             for size in _with_kernel(host_kernels.difference_size, self.committed.anchor[at:], view)
         ]
         if not all(math.isfinite(largest) for _, largest in measured + on_host):
             return UpdateSize(math.inf, math.inf)
+        measured = measured[: len(spans)]
         # The square of a finite float32 may overflow.
         norms = [
             math.sqrt(squares) if math.isfinite(squares) else float(magnitudes(span).double().norm())

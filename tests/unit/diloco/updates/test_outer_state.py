@@ -291,6 +291,21 @@ def test_an_update_is_measured_whole_in_little_memory() -> None:
     assert allocations.largest <= 1 << 19
 
 
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_an_updates_size_leaves_out_buffers_as_long_as_they_are_finite(dtype) -> None:
+    parameters = module([(1,)], dtype)
+    parameters.register_buffer("running_var", torch.ones(2, dtype=dtype))
+    fragment = fragment_of(parameters)
+    parameters[0].data[0] = 1.0
+    size = fragment.update_size()
+
+    parameters.running_var[1] = 1e30
+    assert fragment.update_size() == size != (0.0, 0.0)
+
+    parameters.running_var[1] = math.inf
+    assert fragment.update_size() == (math.inf, math.inf)
+
+
 def test_an_updates_size_leaves_out_rounding_errors() -> None:
     parameters = module([(2,)], torch.bfloat16, first=128.0)
     fragment = fragment_of(parameters)
