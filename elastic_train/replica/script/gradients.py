@@ -2,7 +2,7 @@
 
 A script may be written for one batch in a step, and gets several when a replica is missing. If it drops, scales or
 reads ``.grad``, it must meet only that of its last batch. And CUDA graphs reuse the memory of a pass's gradients in the
-next pass, so those are copied in any case.
+next pass. No tensor shows whether it is such memory, so the first gradients of a step are copied in any case.
 """
 
 from __future__ import annotations
@@ -35,11 +35,12 @@ class EarlierGradients:
         if self._has_room is None:
             self._has_room = _has_room_for_second(self._parameters)
             self.stay_in_place |= not self._has_room
-        for index, parameter in enumerate(self._parameters):
-            gradient = parameter.grad
-            if gradient is not None and gradient is not self._copies.get(index):
-                gradient = self._copies[index] = gradient.clone()
-            self._held.append(gradient)
+        gradients = {index: each.grad for index, each in enumerate(self._parameters) if each.grad is not None}
+        if new := {index: each for index, each in gradients.items() if each is not self._copies.get(index)}:
+            # Unlike clones, that takes a few kernels for all.
+            self._copies.update(zip(new, torch._foreach_mul(list(new.values()), 1), strict=True))
+        self._held = [self._copies[index] if index in gradients else None for index in range(len(self._parameters))]
+        for parameter, gradient in zip(self._parameters, self._held, strict=True):
             parameter.grad = gradient if self.stay_in_place else None
 
     @torch.no_grad()
