@@ -15,11 +15,12 @@ size, so each replica keeps its own.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
+from torch._utils import _flatten_dense_tensors, _unflatten_dense_tensors
 
 from elastic_train.config import ConfigError
 from elastic_train.diloco.gradients.hooks import BufferChanges
@@ -34,6 +35,7 @@ _WATCHED_BYTES_ON_HOST, _WATCHED_BYTES_ON_ACCELERATOR = 1 << 20, 1 << 27
 _FIRST_STEPS = 3
 
 Values = dict[str, torch.Tensor | None]
+_Key = TypeVar("_Key")
 
 
 @dataclass
@@ -87,6 +89,8 @@ class OtherBuffers:
         self._unsent: set[str] = set()
         """Those that were loaded with the script's last changes, which the peers' commits lack."""
         self._are_changed_by_passes = False
+        self._have_old_starts = False
+        """Whether ``start`` is still to be copied, unless it is ``shared``. Steps that are made alone need none."""
 
     def __bool__(self) -> bool:
         return bool(self._watched or self._resting)
@@ -99,6 +103,8 @@ class OtherBuffers:
 
     def begin_passes(self, slot: int | None) -> None:
         """Undo the passes since the last step, before those of a slot. None: this replica makes the step alone."""
+        if slot is not None:
+            self._renew_starts()
         names = [name for name, buffer in self._watched.items() if buffer.follows_shared]
         if self._slot is not None:
             self._uncommitted = None
@@ -127,7 +133,9 @@ class OtherBuffers:
         self.check(is_thorough=self._steps.bit_count() == 1)
         self._steps, self._slot, self._uncommitted = self._steps + 1, None, None
         for buffer in self._watched.values():
-            buffer.home, buffer.start = buffer.place.live, _copy(buffer.place.live)
+            buffer.home = buffer.place.live
+        _copy_to_starts(list(self._watched.values()))
+        self._have_old_starts = False
 
     def check(self, *, is_thorough: bool) -> None:
         """As ``wake``, but raise ConfigError for a change that the replicas may have missed."""
@@ -142,10 +150,15 @@ class OtherBuffers:
         """After a step that this replica has made alone: put the buffers where DiLoCo averages them, if they fit."""
         self.wake(is_thorough=self._steps.bit_count() == 1)
         self._steps, self._slot, self._uncommitted = self._steps + 1, None, None
+        copies = []
         for buffer in self._watched.values():
             live = buffer.home = buffer.place.live
-            fits = live is not None and buffer.shared is not None and _layout(live) == _layout(buffer.shared)
-            buffer.start = buffer.shared.copy_(live) if fits else _copy(live)  # type: ignore[union-attr, arg-type]
+            buffer.start = None
+            if live is not None and buffer.shared is not None and _layout(live) == _layout(buffer.shared):
+                buffer.start = buffer.shared
+                copies.append((buffer.shared, live))
+        _copy_into(copies)
+        self._have_old_starts = True
 
     # -- for the engine of averaged gradients
 
@@ -169,11 +182,13 @@ class OtherBuffers:
         for buffer in self._watched.values():
             buffer.start = buffer.committed
         self._slot, self._ends, self._uncommitted, self._unsent = None, {}, None, set()
+        self._have_old_starts = False
 
     # -- for a joiner and a checkpoint
 
     def state_dict(self) -> dict[str, Any]:
         """Return what the shared copies lack. An export takes the persistent ones from ``buffers``."""
+        self._renew_starts()
         buffers = self._watched | self._resting
         own = {name: each for name, each in buffers.items() if not each.follows_shared}
         return {
@@ -199,7 +214,12 @@ class OtherBuffers:
         for buffer in self._resting.values():
             buffer.mark = _mark_of(buffer.place.live)
         self._slot, self._uncommitted = None, None
-        self._unsent = set(self._watched)
+        self._unsent, self._have_old_starts = set(self._watched), False
+
+    def _renew_starts(self) -> None:
+        if self._have_old_starts:
+            _copy_to_starts([buffer for buffer in self._watched.values() if not buffer.follows_shared])
+            self._have_old_starts = False
 
     def _watch(self, name: str) -> _Buffer:
         if (buffer := self._resting.pop(name, None)) is not None:
@@ -239,24 +259,53 @@ class OtherBuffers:
     def _write(self, values: Values) -> None:
         made: dict[int, tuple[torch.Tensor | None, torch.Tensor | None]] = {}
         """For each tensor that is replaced, its successor: two modules may have the same."""
+        copies = []
         for name, value in values.items():
             buffer = self._watched.get(name) or self._resting[name]
             live, home = buffer.place.live, buffer.home
             if buffer.is_cache_unlike(value):
                 continue
             if home is not None and value is not None and live is home and _layout(home) == _layout(value):
-                if is_writable(home) and not home.is_inference():
-                    home.detach().copy_(value)
+                if (home.is_contiguous() or is_writable(home)) and not home.is_inference():
+                    copies.append((home.detach() if home.requires_grad else home, value))
                     continue
                 if _are_equal([home], [value]):
                     continue
             new = made[id(live)][1] if live is not None and id(live) in made else self._placed(buffer, value)
             made[id(live)] = live, new
             buffer.home = buffer.place.module._buffers[buffer.place.key] = new
+        _copy_into(copies)
 
 
 def _copy(tensor: torch.Tensor | None) -> torch.Tensor | None:
     return None if tensor is None else tensor.detach().clone(memory_format=torch.contiguous_format)
+
+
+def _copy_into(pairs: Sequence[tuple[torch.Tensor, torch.Tensor]]) -> None:
+    if pairs:
+        torch._foreach_copy_([target for target, _ in pairs], [source for _, source in pairs])
+
+
+@torch.no_grad()
+def _copy_to_starts(buffers: Sequence[_Buffer]) -> None:
+    """Make ``start`` a copy of each live buffer, with one kernel for all of a type."""
+    for buffer in buffers:
+        buffer.start = None
+    for owners, lives in _by_kind((buffer, buffer.place.live) for buffer in buffers):
+        copies = _unflatten_dense_tensors(_flatten_dense_tensors(lives), lives) if lives[1:] else [_copy(lives[0])]
+        for buffer, copy in zip(owners, copies, strict=True):
+            buffer.start = copy
+
+
+def _by_kind(pairs: Iterable[tuple[_Key, torch.Tensor | None]]) -> Iterable[tuple[list[_Key], list[torch.Tensor]]]:
+    """Return the keys and the tensors of each type and device."""
+    groups: dict[object, tuple[list[_Key], list[torch.Tensor]]] = {}
+    for key, tensor in pairs:
+        if tensor is not None:
+            keys, tensors = groups.setdefault((tensor.dtype, tensor.device), ([], []))
+            keys.append(key)
+            tensors.append(tensor)
+    return groups.values()
 
 
 def _layout(tensor: torch.Tensor | None) -> object:
@@ -273,11 +322,16 @@ def _bytes(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.detach().contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
 
 
+@torch.no_grad()
 def _are_equal(ours: list[torch.Tensor | None], theirs: list[torch.Tensor | None]) -> bool:
     """Compare the bits, so that NaN equals itself. It takes few kernels for any number of tensors."""
     if list(map(_layout, ours)) != list(map(_layout, theirs)):
         return False
-    sides = [[_bytes(tensor) for tensor in side if tensor is not None] for side in (ours, theirs)]
+    sides: tuple[list[torch.Tensor], list[torch.Tensor]] = [], []
+    for others, tensors in _by_kind(zip(theirs, ours, strict=True)):
+        device = tensors[0].device
+        sides[0].append(_bytes(_flatten_dense_tensors(tensors)))
+        sides[1].append(_bytes(_flatten_dense_tensors([each.to(device) for each in others if each is not None])))
     if not sides[0]:
         return True
     device = sides[0][-1].device

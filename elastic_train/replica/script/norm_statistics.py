@@ -8,7 +8,7 @@ A count of batches goes on by the passes of slot 0 on rank 0, as under DDP.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import torch
 from torch import nn
@@ -61,7 +61,7 @@ class NormStatistics:
         elif self._shared:
             torch._foreach_copy_(_live(self._places), self._shared)
         if self._count_places:
-            _fill(_live(self._count_places), self._counts)
+            torch._foreach_copy_(_live(self._count_places), self._counts.unbind())
 
     @torch.no_grad()
     def read(self) -> None:
@@ -122,7 +122,7 @@ class NormStatistics:
 
 
 def _live(places: Sequence[Place]) -> list[torch.Tensor]:
-    return [local(getattr(module, key)) for module, key in places]
+    return [local(cast("torch.Tensor", module._buffers[key])) for module, key in places]
 
 
 def _fill(tensors: list[torch.Tensor], flat: torch.Tensor) -> None:

@@ -158,6 +158,32 @@ def test_a_large_constant_is_neither_sent_nor_compared_and_a_hidden_change_is_na
         [make_step(step, batches, {replica: [0]}) for step in range(16, 20)]
 
 
+def test_after_steps_made_alone_a_count_outlasts_a_discarded_pass_and_reaches_a_joiner():
+    def script():
+        model = nn.Linear(1, 1)
+        model.register_buffer("calls", torch.tensor(0))
+        model.register_buffer("seen", torch.tensor(0), persistent=False)
+        model.register_forward_pre_hook(lambda module, _: [each.data.add_(1) for each in module.buffers()] and None)
+        return with_sgd(model)
+
+    def step_alone(step):
+        parts.begin_step(())
+        parts.begin_pass(step, MicroBatch(0, 0))
+        parts.finish_step([parts.end_pass(donor.backward(torch.ones(1)), 1)])
+        parts.after_step()
+
+    donor, joiner = script(), script()
+    parts = donor.parts
+    step_alone(1)
+    parts.begin_pass(2, None)
+    donor.backward(torch.ones(1))
+    parts.discard_pass()
+    step_alone(2)
+    joiner.heal_from(donor)
+
+    assert [each.item() for replica in (donor, joiner) for each in replica.model.buffers()] == [2] * 4
+
+
 def test_a_cache_that_grows_stays_each_replica_s_own():
     def grow(module, inputs):
         module.cache = torch.arange(len(inputs[0]))
