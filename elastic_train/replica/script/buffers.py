@@ -15,12 +15,11 @@ size, so each replica keeps its own.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
 import torch
-from torch._utils import _flatten_dense_tensors, _unflatten_dense_tensors
 
 from elastic_train.config import ConfigError
 from elastic_train.diloco.gradients.hooks import BufferChanges
@@ -36,6 +35,9 @@ _FIRST_STEPS = 3
 
 Values = dict[str, torch.Tensor | None]
 _Key = TypeVar("_Key")
+_joined: Callable[[list[torch.Tensor]], torch.Tensor] = torch._utils._flatten_dense_tensors
+"""Of a single tensor it may return a view."""
+_split_like: Callable[[torch.Tensor, list[torch.Tensor]], list[torch.Tensor]] = torch._utils._unflatten_dense_tensors
 
 
 @dataclass
@@ -292,7 +294,7 @@ def _copy_to_starts(buffers: Sequence[_Buffer]) -> None:
     for buffer in buffers:
         buffer.start = None
     for owners, lives in _by_kind((buffer, buffer.place.live) for buffer in buffers):
-        copies = _unflatten_dense_tensors(_flatten_dense_tensors(lives), lives) if lives[1:] else [_copy(lives[0])]
+        copies = _split_like(_joined(lives), lives) if lives[1:] else [_copy(lives[0])]
         for buffer, copy in zip(owners, copies, strict=True):
             buffer.start = copy
 
@@ -330,8 +332,8 @@ def _are_equal(ours: list[torch.Tensor | None], theirs: list[torch.Tensor | None
     sides: tuple[list[torch.Tensor], list[torch.Tensor]] = [], []
     for others, tensors in _by_kind(zip(theirs, ours, strict=True)):
         device = tensors[0].device
-        sides[0].append(_bytes(_flatten_dense_tensors(tensors)))
-        sides[1].append(_bytes(_flatten_dense_tensors([each.to(device) for each in others if each is not None])))
+        sides[0].append(_bytes(_joined(tensors)))
+        sides[1].append(_bytes(_joined([each.to(device) for each in others if each is not None])))
     if not sides[0]:
         return True
     device = sides[0][-1].device
