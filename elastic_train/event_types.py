@@ -503,6 +503,7 @@ _SYNC = {
             "samples": "of the script's own dataset",
             "batch_size": "of one rank",
             "accumulate": "batches of one rank in a step",
+            "repeat": "the steps that have the same batches, if more than one",
             "unit": "as in `run_started`, if the script's data is counted in batches",
             "data_digest": "a hash of some of the script's own data",
             "step_tokens": "as in `run_started`",

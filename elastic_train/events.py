@@ -362,7 +362,7 @@ _NAMES_BY_CHECK: Mapping[Check, str] = {
     "host_memory_limit_bytes host_load_ratio disk_free_bytes disk_size_bytes",
     # -1: there is none yet. A replica that never got hosts fails as incarnation -1.
     _integer(-1, 2**63 - 1): "incarnation rank donor quorum_id attempt step inner_step outer_step",
-    _integer(1, 2**63 - 1): "total_bytes procs_per_replica commits batch_size accumulate stage",
+    _integer(1, 2**63 - 1): "total_bytes procs_per_replica commits batch_size accumulate repeat stage",
     _list_of(_is_count): "pids writer",
     _list_of(_list_of(_is_count)): "sync_every_by_step",
     lambda value: isinstance(value, dict): "settings figures",

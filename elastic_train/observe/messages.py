@@ -709,7 +709,7 @@ def _script_joined(event: Record, run_state: RunState) -> str | None:
     trained, parameters = event.get("trained_parameters", 0), event.get("parameters", 0)
     text = f"the script trains {f'{trained:,} of ' * (trained < parameters)}{parameters:,} parameters"
     if event.get("samples"):
-        epochs = event["tokens"] / event["samples"]
+        epochs = event["tokens"] / event["samples"] / event.get("repeat", 1)
         unit = event.get("unit", "samples")
         text += f" on {event['samples']:,} {unit}, {event['step_tokens']:,} in a step: {epochs:,.2f} epochs in all"
     return text

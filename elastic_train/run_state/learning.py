@@ -319,6 +319,8 @@ class Learning:
         """None unless the run was resumed and its log describes the runs before."""
         self.held_out: HeldOutLoss | None = None
         """The held-out loss over all resumes; None if there is no evaluation. Its points may lack their tokens."""
+        self._stage_step = -1
+        """After which a script's present stage has begun."""
         self.validations: dict[int, Validation] = {}
         """This log's evaluations by outer step: the recent ones, and the older ones' `ends_and_extremes`."""
         self.fences: list[FenceRecord] = []
@@ -360,6 +362,10 @@ class Learning:
     def resume_from(self, earlier: LearningHistory) -> None:
         """Put the runs before a resume in front of this one."""
         self.earlier = earlier
+        self._update_held_out()
+
+    def begin_stage(self, after_step: int) -> None:
+        self._stage_step = after_step
         self._update_held_out()
 
     def history_of_log(self, tokens_before: int | None, until: float = math.inf) -> LearningHistory:
@@ -405,7 +411,8 @@ class Learning:
             sources=_source_losses(event),
         )
         so_far, point = self.held_out, self.evaluation(event["outer_step"], None)
-        if so_far is None or point.outer_step <= so_far.last.outer_step or not point.is_comparable(so_far.last):
+        is_next = so_far is not None and so_far.last.outer_step < point.outer_step and point.is_comparable(so_far.last)
+        if so_far is None or not is_next or so_far.last.inner_step <= self._stage_step:
             self._update_held_out()
         else:
             self.held_out = HeldOutLoss(so_far.first, min(so_far.lowest, point, key=_height), point)
@@ -487,6 +494,8 @@ class Learning:
 
     def _update_held_out(self) -> None:
         points = _joined((self.earlier or LearningHistory()).evaluations, self._evaluations({}))
+        # An earlier stage may have had another model, or another task.
+        points = [point for point in points if point.inner_step > self._stage_step] or points
         comparable = [point for point in points if point.is_comparable(points[-1])]
         self.held_out = HeldOutLoss(points[0], min(comparable, key=_height), points[-1]) if points else None
         self._first_by_source = {

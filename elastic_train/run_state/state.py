@@ -359,6 +359,7 @@ class RunState:
         self.stage, self.steps, self._tokens_before_stage = event["stage"], event.get("steps"), event["tokens_before"]
         self.script, self.tokens_planned = {}, None
         self.changes.begin_stage()
+        self.learning.begin_stage(event["inner_step"])
         self._forget_pace()
 
     def _on_run_resumed(self, t: float, event: Record) -> None:

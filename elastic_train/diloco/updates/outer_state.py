@@ -173,6 +173,9 @@ class FlatFragment:
         self.buffers_start = self._starts[sum(parameter.requires_grad for parameter in module.parameters())]
         """Offset of the first buffer; ``numel`` if there is none."""
         self.numel = self._starts.pop()
+        # The experts' bias moves by known steps. Nothing bounds any other buffer, as a variance has the data's size.
+        has_bias = any(getattr(each, "load_balance_coeff", None) for each in module.modules())
+        self._measured = self.numel if has_bias else self.buffers_start
         self.parameter_device = self._views[0].device if self._views else device
         self.pin_memory = pin_memory
         self._device = device
@@ -279,17 +282,17 @@ class FlatFragment:
         """Return the pseudo-gradient's Euclidean norm and its largest magnitude; infinities if it is not finite.
 
         One pass on the parameters' device computes it piece by piece, and waits for that device once. What
-        rounding to a coarser type than float32 can explain is left out. Buffers need only be finite: no learning rate
-        bounds their steps, and a running variance has the size of the data.
+        rounding to a coarser type than float32 can explain is left out. Buffers but the experts' bias need only be
+        finite.
         """
         size = _HOST_PIECE if self.parameter_device.type == "cpu" else _DEVICE_PIECE
         scratch = torch.empty(min(size, self.numel), dtype=torch.float32, device=self.parameter_device)
         spans, start = [], 0
         for suits_kernels, views in groupby(self._views, self._suits_kernels):
-            stop = min(start + sum(view.numel() for view in views), self.buffers_start)
+            stop = min(start + sum(view.numel() for view in views), self._measured)
             spans += [] if suits_kernels else [slice(at, min(at + size, stop)) for at in range(start, stop, size)]
             start = stop
-        of_buffers = [slice(at, min(at + size, self.numel)) for at in range(self.buffers_start, self.numel, size)]
+        of_buffers = [slice(at, min(at + size, self.numel)) for at in range(self._measured, self.numel, size)]
 
         def magnitudes(span: slice) -> torch.Tensor:
             values = scratch[: span.stop - span.start]
@@ -310,7 +313,7 @@ class FlatFragment:
         measured = list(zip(figures[0::2], figures[1::2], strict=True))
         on_host = [
             size
-            for view, at, _ in self._pieces(0, self.buffers_start)
+            for view, at, _ in self._pieces(0, self._measured)
             if self._suits_kernels(view)
             for size in _with_kernel(host_kernels.difference_size, self.committed.anchor[at:], view)
         ]

@@ -6,6 +6,7 @@ A place is a sample of a dataset, or a whole batch of a loader or a stream (``da
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 from elastic_train.config import ConfigError
@@ -20,6 +21,8 @@ from elastic_train.data.own.workers import BATCHES_AHEAD, Workers
 from elastic_train.data.own_dataset import Places, indices_at
 
 _PROBED_BATCHES = 4
+_ORDERED_AT_ONCE = 4096
+"""To shuffle so many places takes little longer than for those of one small batch."""
 _MARK_STEPS = 16
 """A restarted replica reads up to so many steps of a stream while its peers wait."""
 _FEW_SKIPPED, _SKIPPED_SHARE = 10, 0.01
@@ -275,7 +278,11 @@ class OwnData(ScriptData):
         if self._order is not None:
             epoch, drawn = self._order.at(self._number(places[0]))
             return SampleTask(key, self._indices_of(drawn), epoch)
-        return SampleTask(key, indices_at(list(map(self._number, places)), self._size, self._order_seed))
+        numbers = list(map(self._number, places))
+        if not self.step_places <= _ORDERED_AT_ONCE // 4 <= self._size:
+            return SampleTask(key, indices_at(numbers, self._size, self._order_seed))
+        parts = (divmod(number, _ORDERED_AT_ONCE) for number in numbers)
+        return SampleTask(key, [_order_of(block, self._size, self._order_seed)[at] for block, at in parts])
 
     def _mark_before(self, number: int) -> Mark | None:
         return self._marks.get(max((each for each in self._marks if each <= number), default=-1))
@@ -310,3 +317,8 @@ class OwnData(ScriptData):
                 f"{len(self._skipped)} samples of the script's dataset cannot be read, which is over "
                 f"{_SKIPPED_SHARE:.0%} of those so far: mend them, and resume the run"
             )
+
+
+@lru_cache(8)
+def _order_of(block: int, size: int, seed: int) -> list[int]:
+    return indices_at(range(block * _ORDERED_AT_ONCE, (block + 1) * _ORDERED_AT_ONCE), size, seed)

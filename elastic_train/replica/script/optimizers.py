@@ -243,9 +243,11 @@ def parameters_outside(model: nn.Module, optimizers: Sequence[torch.optim.Optimi
     """
     inside = set(model.parameters())
     groups = (group for optimizer in optimizers for group in optimizer.param_groups)
-    outside = dict.fromkeys(p for group in groups for p in group["params"] if p not in inside)
-    if not outside:
+    trained = dict.fromkeys(parameter for group in groups for parameter in group["params"])
+    if not (outside := dict.fromkeys(parameter for parameter in trained if parameter not in inside)):
         return []
+    if len(outside) == len(trained) and any(parameter.requires_grad for parameter in inside):
+        raise ConfigError("the optimizer has none of the model's parameters: make it from the model that join gets")
     # Nothing leads from a parameter to its module.
     modules = (each for each in gc.get_objects() if issubclass(type(each), nn.Module) and "_buffers" in vars(each))
     owners = (each for each in modules if not outside.keys().isdisjoint(each.parameters()))

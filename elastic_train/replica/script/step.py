@@ -43,8 +43,8 @@ if TYPE_CHECKING:
     from elastic_train.data.loader import Batch
 
 _OTHER_RATES = (
-    "warning: the replicas' scripts set different learning rates, so the run takes a mean: compute the rate from "
-    "run.step_number, and not from a count of batches or from a loss, and pass a schedule in join's state"
+    "warning: the replicas' scripts set different learning rates, so the run takes a mean: step a schedule only under "
+    "`if run.step(loss):`, or compute the rate from run.step_number, and not from a count of batches or from a loss"
 )
 
 

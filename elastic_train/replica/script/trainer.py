@@ -84,7 +84,7 @@ class ScriptTrainer:
             )
         step_parts.gradients.stay_in_place = config.diloco.overlap_backward
         if config.validation.enable and evaluate is None:
-            raise ConfigError("validation.freq asks for evaluations: pass join a function as `evaluate`")
+            raise ConfigError("validation.freq asks for evaluations: pass each join a function as `evaluate`")
         self._services = services = services._replace(incarnation=replace(services.incarnation, config=config))
         self._model = model
         self._problem = ""
@@ -112,9 +112,8 @@ class ScriptTrainer:
         loader = training_loader(config, incarnation.data, slot=incarnation.slot)
         if reads_own_dataset(config):
             interleaved = 1 if incarnation.gradients_as_release_0_4 else step_parts.passes
-            loader = replace(
-                loader, ahead=0, pin_memory=False, dataset_size=step_parts.data.samples, interleaved=interleaved
-            )
+            size = step_parts.data.samples * step_parts.data.shape.repeat
+            loader = replace(loader, ahead=0, pin_memory=False, dataset_size=size, interleaved=interleaved)
         self._loader = replace(loader, replica=0, ahead=0)
         self._loader_settings = {
             "dp_world_size": replica_group.ranks,
@@ -250,6 +249,7 @@ class ScriptTrainer:
             samples=parts.data.samples or None,
             batch_size=parts.divisible_rows,
             accumulate=parts.passes,
+            repeat=parts.data.shape.repeat if parts.data.shape.repeat > 1 else None,
             unit="batches" if parts.data.is_counted_in_batches else None,
             data_digest=parts.data.digest or None,
             step_tokens=to_come[0].step_tokens if to_come else 0,

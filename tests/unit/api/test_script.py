@@ -177,6 +177,9 @@ MISTAKES = {
         model.bias.requires_grad_(False),
         train(run, model, step=lambda loss: (run.step(loss), model.bias.data.mul_(0.9))),
     ),
+    "none of the model's parameters": lambda run, model, optimizer: train(
+        elastic_train.join(copy.deepcopy(model), optimizer), model
+    ),
     "the parameter phase is complex": lambda run, model, _: (
         model.register_parameter("phase", nn.Parameter(torch.zeros(1, dtype=torch.complex64))),
         train(run, model),

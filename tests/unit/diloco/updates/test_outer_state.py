@@ -306,6 +306,17 @@ def test_an_updates_size_leaves_out_buffers_as_long_as_they_are_finite(dtype) ->
     assert fragment.update_size() == (math.inf, math.inf)
 
 
+def test_an_updates_size_has_the_experts_bias() -> None:
+    experts = module([(1,)], torch.float32)
+    experts.register_buffer("bias", torch.zeros(2))
+    experts.load_balance_coeff = 1e-3
+    fragment = fragment_of(experts)
+
+    experts.bias[1] = 64.0
+
+    assert fragment.update_size() == (64.0, 64.0)
+
+
 def test_an_updates_size_leaves_out_rounding_errors() -> None:
     parameters = module([(2,)], torch.bfloat16, first=128.0)
     fragment = fragment_of(parameters)
