@@ -17,6 +17,7 @@ SHOWN_FIELDS: dict[str, dict[str, Any]] = {
     "run_started": {"replicas": 2, "config_digest": "d"},
     "run_degraded": {"live": 1},
     "script_joined": {"parameters": 9, "trained_parameters": 3, "samples": 50, "tokens": 80, "step_tokens": 8},
+    "stage_began": {"stage": 2, "outer_step": 1, "inner_step": 20, "tokens_before": 80, "replicas": [0, 1]},
     "run_restored": {"outer_step": 1, "path": "p"},
     "syncs_lost": {"outer_step": 1, "inner_step": 20, "lost_with": 0},
     "run_went_back": {"cause": "loss_spike", "outer_step": 1, "inner_step": 20, "step": 60, "steps": 40, "tokens": 9},

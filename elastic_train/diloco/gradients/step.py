@@ -302,7 +302,7 @@ class StepRunner:
         if any(participant.is_outlier for participant in participants):
             raise Objection(f"the mean of the gradients is over {OUTLIER_RATIO:g} times the usual size")
         if any(participant.needs_whole_slots for participant in participants) and divides_slots(quorum.shares):
-            raise Objection("a pass has changed buffers, so one replica must train all passes of its slot")
+            raise Objection("a pass has changed buffers, so the batches of a replica must stay together")
         buffers = None
         if size := max(participant.buffer_words for participant in participants):
             buffers = torch.zeros(size, dtype=torch.int64) if words is None else words

@@ -70,6 +70,7 @@ def refusal(path: Path, manifest: bytes) -> str | None:
             tuple,
             int,
             ConfigHistory,
+            tuple,
         ]
         assert all(type(loss) is float for loss in facts.losses)
         assert min(facts.step, facts.outer_step, tokens, facts.restores) >= 0

@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from elastic_train.replica.stage import Stage
 from scripts.explore.kernel import KERNEL
 from scripts.explore.promises import Broken, Promises, State
 from scripts.explore.schedule import Settings
@@ -13,7 +14,7 @@ UNNOTICED_S = 1.0
 
 def state_at(outer_step):
     empty = {"counted": (), "rows": None, "matrices": None, "parent": None, "averaged": {}, "skips": ()}
-    return State(number=outer_step, shard=0, outer_step=outer_step, **empty)
+    return State(number=outer_step, shard=0, outer_step=outer_step, stage=Stage(), **empty)
 
 
 def add_replica(promises, slot, state, restores=0):
