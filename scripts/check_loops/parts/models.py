@@ -203,7 +203,8 @@ BUFFERS = Group(
                 self.register_buffer("phase", torch.tensor(0))
             """,
             forward="hidden = hidden / self.temperature.clone() + self.phase % 3 / 10",
-            built="temperature = held['temperature'] = model.temperature",
+            # A later stage may have another model, and a change to the earlier one would be in no state.
+            stage="temperature = held['temperature'] = model.temperature",
             after_step="temperature.mul_(0.98)\nmodel.phase = model.phase + 1",
         ),
         Part(
