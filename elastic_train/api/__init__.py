@@ -4,6 +4,7 @@ Monarch's client cannot start twice in a process, and the controller takes over 
 ``start`` run the command line in a child process, and read the run's folder.
 
 - ``script``: ``join``, for a training loop of the user's own
+- ``script_loop``: hands such a script its batches, and takes its passes
 - ``alone``: the training loop of such a script without ``launch``
 - ``accelerate_objects``: lets ``join`` take what accelerate has prepared
 - ``trainer``: transformers' ``Trainer`` on that

@@ -15,10 +15,19 @@ def unwrapped(value: Any) -> Any:
     return value if inner is None else unwrapped(getattr(value, inner))
 
 
+def is_accelerated() -> bool:
+    return _gradient_state() is not None
+
+
 def accumulation_steps() -> int:
     """Return the batches of a step that the script has given accelerate; 1 without that."""
-    module = sys.modules.get("accelerate.state")
-    return 1 if module is None else int(module.GradientState().num_steps)
+    return int(state.num_steps) if (state := _gradient_state()) else 1
+
+
+def tell_accelerate(*, ends_step: bool) -> None:
+    """Set ``accelerator.sync_gradients``. A prepared schedule steps only if it is true, and so do many scripts."""
+    if state := _gradient_state():
+        state.sync_gradients = ends_step
 
 
 @contextmanager
@@ -31,5 +40,11 @@ def taking_over_accumulation() -> Iterator[None]:
     if accumulation_steps() == 1:
         yield
         return
-    with patch.dict(sys.modules["accelerate.state"].GradientState().plugin_kwargs, num_steps=1):
+    with patch.dict(_gradient_state().plugin_kwargs, num_steps=1):
         yield
+
+
+def _gradient_state() -> Any:
+    """Return None unless the script has made an ``Accelerator``."""
+    module = sys.modules.get("accelerate.state")
+    return module.GradientState() if module and module.is_initialized() else None

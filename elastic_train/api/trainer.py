@@ -11,7 +11,8 @@ from torch.utils.data import DistributedSampler, RandomSampler, SequentialSample
 from transformers.trainer_callback import TrainerState
 from transformers.trainer_utils import TrainOutput
 
-from elastic_train.api.script import ScriptRun, first_replicas, join
+from elastic_train.api.script import ScriptRun, join
+from elastic_train.api.script_loop import first_replicas
 from elastic_train.config import ConfigError
 
 _NEVER_CALLED = (

@@ -288,7 +288,8 @@ def _faults(config: RunConfig) -> Iterator[Problem]:
 
 def late_fault_notes(config: RunConfig) -> Iterator[str]:
     """Yield a note for each fault of a checked config that the run is too short for."""
-    for text in config.faults.at:
+    # A script may have further stages.
+    for text in () if config.job.script else config.faults.at:
         if FaultSpec.parse(text).step > config.training.steps:
             steps = setting_text(config, "training.steps")
             yield f'faults.at: "{text}" comes after the end of the run, and will not happen: {steps}'

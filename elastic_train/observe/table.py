@@ -138,7 +138,7 @@ def _cells(view: ReplicaView, condition: vocabulary.ReplicaCondition, now: float
     sync, is_away = view.last_sync, condition.ink in ("down", DRAIN)
     speed = {} if is_away else messages.speed({"tps": view.tps, "mfu": view.mfu})
     cells = {
-        "restarts": str(view.incarnation),
+        "restarts": str(view.restarts),
         "step": str(view.step or "-"),
         "loss": "-" if view.loss is None else headline.loss_figure(view.loss),
         f"{unit}/s": "-" if view.step_tokens_per_s is None or is_away else f"{view.step_tokens_per_s:,.0f}",

@@ -44,7 +44,7 @@ from elastic_train.replica.checkpoint.storage import (
     step_folders,
     valid_checkpoints,
 )
-from elastic_train.replica.stage import last_step_after
+from elastic_train.replica.stage import is_concluded, last_step_after
 from elastic_train.run_state.job_record import JobRecord
 from elastic_train.run_state.lineage import FolderOwner, config_in, owner_of, stored_settings, take_folder
 from elastic_train.storage.store_path import Location, StorePath, location
@@ -284,7 +284,8 @@ def _check_fit(checkpoint: Checkpoint, config: RunConfig) -> None:
     # The steps of a submitted job's epochs are not counted yet.
     # Of a script, the lines after the loop may be left.
     info = checkpoint.info
-    if config.training.epochs is None and info.step >= last_step_after(info, config) + bool(config.job.script):
+    is_beyond = info.step >= last_step_after(info, config) + bool(config.job.script)
+    if config.training.epochs is None and is_beyond and not is_concluded(checkpoint):
         of_stage = f" of stage {len(info.stage_ends) + 1}" if info.stage_ends else ""
         raise ConfigError(
             f"the checkpoint {checkpoint.path} is of step {info.step - info.stage_first_step}{of_stage} and "

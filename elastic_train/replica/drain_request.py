@@ -35,6 +35,9 @@ class DrainRequest:
         self._leave_by = min(self._leave_by, leave_by)
         self.is_requested = True
 
+    def withdraw(self) -> None:
+        self.is_requested, self._leave_by = False, math.inf
+
     def leaves_no_time_for(self, seconds: float) -> bool:
         """Return whether a drain was requested and its deadline is at most ``seconds`` away."""
         return self.is_requested and runtime.boot_time() + seconds >= self._leave_by

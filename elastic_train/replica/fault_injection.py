@@ -79,7 +79,8 @@ class FaultPlan:
         def abort_groups() -> None:
             for abort in aborts:
                 abort()
-            torch.distributed.distributed_c10d._abort_process_group()
+            if torch.distributed.is_initialized():
+                torch.distributed.distributed_c10d._abort_process_group()
 
         def in_memory_order(shard: torch.Tensor) -> torch.Tensor:
             """A script's parameter may be in channels_last."""

@@ -84,6 +84,11 @@ def mark_concluded(checkpoint: Checkpoint) -> None:
         logger.warning("a resume from %s would run the lines after its stage again: %s", checkpoint.path, error)
 
 
+def is_concluded(checkpoint: Checkpoint) -> bool:
+    """Return whether a resume from it begins the next stage."""
+    return (checkpoint.path / _CONCLUDED).is_file()
+
+
 def find_stage(checkpoint: Checkpoint | None, folders: Sequence[Location] = ()) -> Stage:
     """Return the stage of a run that resumes from a checkpoint. Reads every byte of the earlier stages' last ones.
 
@@ -105,7 +110,7 @@ def find_stage(checkpoint: Checkpoint | None, folders: Sequence[Location] = ()) 
                 f"copy at {checkpoint_path(beside, end.step)}"
             )
         finished.append(found)
-    return Stage(finished=(*finished, checkpoint) if (checkpoint.path / _CONCLUDED).is_file() else tuple(finished))
+    return Stage(finished=(*finished, checkpoint) if is_concluded(checkpoint) else tuple(finished))
 
 
 def _checkpoints_of(end: StageEnd, folders: Sequence[Location], damages: list[str]) -> Iterator[Checkpoint]:

@@ -269,6 +269,12 @@ class ReplicaView:
     """When the run last gained it; None if it has been there from the start."""
     is_removed: bool = False
     """Whether the run has shrunk by it. Its state is then STOPPED."""
+    stages_passed: int = 0
+    """How often its script has gone on to a further stage. That is a new incarnation in the same processes."""
+
+    @property
+    def restarts(self) -> int:
+        return max(0, self.incarnation - self.stages_passed)
 
     def after_step(self, record: Record, ranks: int) -> ReplicaView:
         """Return the view with the figures of a record of metrics.jsonl."""
@@ -400,13 +406,17 @@ class SlotRecord:
             last_sync=view.last_sync,
             added_t=view.added_t,
             is_removed=view.is_removed,
+            stages_passed=view.stages_passed,
         )
         self.retry_s = 0.0
         self.trains = False
 
     def on_added(self, t: float) -> None:
         """Apply a replica_added event."""
-        self.view = ReplicaView(slot=self.view.slot, incarnation=self.view.incarnation, added_t=t)
+        view = self.view
+        self.view = ReplicaView(
+            slot=view.slot, incarnation=view.incarnation, added_t=t, stages_passed=view.stages_passed
+        )
         self.is_new, self.trains, self.stopped_t, self.fault = True, False, None, None
         self.timeline.switch(t, ADDED)
 

@@ -358,6 +358,8 @@ class RunState:
     def _on_stage_began(self, t: float, event: Record) -> None:
         self.stage, self.steps, self._tokens_before_stage = event["stage"], event.get("steps"), event["tokens_before"]
         self.script, self.tokens_planned = {}, None
+        for slot in self._slots.values():
+            slot.view = replace(slot.view, stages_passed=slot.view.stages_passed + slot.view.finished)
         self.changes.begin_stage()
         self.learning.begin_stage(event["inner_step"])
         self._forget_pace()

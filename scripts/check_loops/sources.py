@@ -172,7 +172,7 @@ def _stage(recipe: Recipe, number: int, *, is_plain: bool) -> list[str]:
 save(OUT / 'after_stage_{number}.json', weights)
 with open(OUT / 'stages.txt', 'a') as log:
     log.write('stage {number} has ended\\n')"""
-        lines += ["weights = describe(model)", _if_first(report.strip(), is_plain=is_plain)]
+        lines += ["last_loss = loss.item()", "weights = describe(model)", _if_first(report.strip(), is_plain=is_plain)]
     seed = 10 * recipe.seed + number
     lines += [
         f"torch.manual_seed({seed}), np.random.seed({seed}), random.seed({seed})",

@@ -14,7 +14,8 @@ from scripts.check_loops.recipe import Recipe
 from scripts.check_loops.sources import PLAIN, write_sources
 from scripts.check_loops.warm import Servers, WarmServer
 
-_DISTURBANCES = (1, 2)
+_FIRST_DISTURBANCES, _MORE_DISTURBANCES = range(1, 3), range(3, 17)
+"""A number of bfloat16 moves by a whole digit or not at all, so two repetitions may show nothing of its rounding."""
 _PLAIN_S = 120.0
 
 
@@ -51,6 +52,9 @@ def try_seed(recipe: Recipe, folder: Path, servers: Servers, stop: threading.Eve
         return Trial(recipe, "failed", ["the plain loop has failed", *error.args])
     outcome = play(recipe, folder, servers.commands, stop)
     comparison = compare(folder / OUT, expected, disturbed) if outcome.exit_code == 0 else Comparison()
+    if comparison.differences:
+        disturbed += [_run_plain_loop(folder, servers.plain, number) for number in _MORE_DISTURBANCES]
+        comparison = compare(folder / OUT, expected, disturbed)
     if refusal := refusal_of(outcome):
         verdict, reasons = "refused", [refusal]
     else:
@@ -61,14 +65,16 @@ def try_seed(recipe: Recipe, folder: Path, servers: Servers, stop: threading.Eve
 
 def run_plain_loops(folder: Path, server: WarmServer) -> list[Path]:
     """Return the folder with the plain loop's results, and then those of its disturbed repetitions."""
-    folders = []
-    for arguments in (["plain"], *([f"disturbed_{number}", number] for number in _DISTURBANCES)):
-        folders.append(out := folder / str(arguments[0]))
-        out.mkdir()
-        with server.start([folder / PLAIN, *arguments], folder, out.with_suffix(".console")) as program:
-            if program.exit_code(_PLAIN_S) != 0:
-                raise PlainLoopFailed(*program.last_lines())
-    return folders
+    return [_run_plain_loop(folder, server, number) for number in (None, *_FIRST_DISTURBANCES)]
+
+
+def _run_plain_loop(folder: Path, server: WarmServer, disturbance: int | None) -> Path:
+    arguments = ["plain"] if disturbance is None else [f"disturbed_{disturbance}", str(disturbance)]
+    (out := folder / arguments[0]).mkdir()
+    with server.start([folder / PLAIN, *arguments], folder, out.with_suffix(".console")) as program:
+        if program.exit_code(_PLAIN_S) != 0:
+            raise PlainLoopFailed(*program.last_lines())
+    return out
 
 
 def refusal_of(outcome: Outcome) -> str:

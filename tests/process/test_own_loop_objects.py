@@ -3,12 +3,16 @@
 import signal
 import subprocess
 import sys
+import textwrap
+from pathlib import Path
 
 import pytest
 import torch
 from safetensors.torch import load_file
 
 from elastic_train.data.own_dataset import indices_at
+from elastic_train.replica.checkpoint.content import fill
+from elastic_train.replica.checkpoint.tensor_files import tensor_reader
 from tests.support import buffer_zoo
 from tests.support.buffer_zoo import DATA, PASSES, ROWS
 from tests.support.event_logs import check_invariants, named
@@ -46,3 +50,77 @@ def test_buffers_end_as_under_ddp_through_a_kill_and_a_resume(launch, tmp_path, 
     for name in ("pointer", "history", "temperature", "norm.num_batches_tracked"):
         assert torch.equal(exported[name], saved[name])
     assert "calls" not in exported
+
+
+STEPS_AFTER_EACH_BATCH = """
+    import sys, torch, elastic_train
+    model = torch.nn.Linear(1, 1, bias=False, dtype=torch.float64)
+    torch.nn.init.zeros_(model.weight)
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
+    try:
+        with elastic_train.join(model, optimizer, state={"schedule": schedule}) as run:
+            for count, _ in enumerate(run.batches(range(50), 2)):
+                if sys.argv[1:]:
+                    optimizer.param_groups[0]["lr"] = 0.99**count
+                (loss := -model.weight.sum()).backward()
+                run.step(loss)
+                schedule.step()
+    finally:
+        if run.is_first:
+            print(model.weight.item())
+"""
+
+
+@pytest.mark.slow
+def test_a_schedule_that_is_stepped_after_each_batch_moves_once_in_a_step_also_on_a_survivor(launch, tmp_path):
+    (script := tmp_path / "train.py").write_text(textwrap.dedent(STEPS_AFTER_EACH_BATCH))
+    settings = {"training.steps": 40, "orchestrator.replicas": 2, "debug.min_step_s": 0.1}
+    run = launch(str(script), *as_flags({**settings, "faults.at": '["0.0@5:kill"]'}))
+
+    assert run.wait(END_S) == 0, run.tail()
+    assert [float(event["text"]) for event in named(run, "script_printed")] == [
+        pytest.approx(sum(0.99**step for step in range(40)))
+    ]
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+def test_a_rate_from_a_count_of_batches_ends_the_run_with_a_checkpoint_once_it_matters(launch, tmp_path):
+    (script := tmp_path / "train.py").write_text(textwrap.dedent(STEPS_AFTER_EACH_BATCH))
+    settings = {"training.steps": 100_000, "orchestrator.replicas": 2, "faults.at": '["0.0@5:kill"]'}
+    run = launch(str(script), *as_flags(settings), arguments=("counted",))
+
+    assert run.wait(END_S) == 2, run.tail()
+    assert "different learning rates for the batches of step" in run.tail()
+    assert 5 <= named(run, "checkpoint_saved")[-1]["inner_step"] < 10
+
+
+BUFFERS_OF_EACH_RANK = """
+    import torch, elastic_train
+    torch.distributed.init_process_group("gloo")
+    model = torch.nn.Linear(1, 1)
+    for name in "abcdef":
+        model.register_buffer(name, torch.zeros(100))
+    wrapped = torch.nn.parallel.DistributedDataParallel(model)
+    with elastic_train.join(wrapped, torch.optim.SGD(model.parameters(), 0.1)) as run:
+        for batch in run.batches(torch.ones(50, 1), 2):
+            (loss := wrapped(batch).sum()).backward()
+            for buffer in model.buffers():
+                buffer.fill_(1 + torch.distributed.get_rank())
+            run.step(loss)
+"""
+
+
+@pytest.mark.slow
+def test_with_diloco_a_checkpoint_has_all_buffers_of_the_first_rank(launch, tmp_path):
+    (script := tmp_path / "train.py").write_text(textwrap.dedent(BUFFERS_OF_EACH_RANK))
+    settings = {"training.steps": 8, "orchestrator.replicas": 1, "orchestrator.procs_per_replica": 2}
+    settings |= {"diloco.averaging": "updates", "diloco.sync_every": 4}
+    run = launch(str(script), *as_flags(settings))
+    assert run.wait(END_S) == 0, run.tail()
+
+    stored = {f"module.{name}": torch.zeros(100) for name in "abcdef"}
+    fill(stored, tensor_reader(Path(named(run, "checkpoint_saved")[-1]["path"])))
+
+    assert torch.stack(list(stored.values())).unique().tolist() == [1.0]

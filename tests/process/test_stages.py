@@ -6,6 +6,8 @@ import textwrap
 import pytest
 import torch
 
+from elastic_train.run_state.run_log import read_events_state
+from elastic_train.run_state.state import RunState
 from tests.support import staged_loop
 from tests.support.event_logs import check_invariants, named
 from tests.support.whole_runs import as_flags
@@ -29,6 +31,7 @@ def test_two_stages_end_with_the_plain_weights_through_a_kill_and_a_resume(launc
     assert pids[1, 0] == pids[1, 1] != pids[0, 0] == pids[0, 1] != pids[0, 2]
     assert [event["step"] for event in named(first, "failure_detected")] == [20]
     assert not named(first, "run_restored")
+    assert [view.restarts for view in read_events_state(first.run_dir, RunState).replicas.values()] == [1, 0]
     assert [event["text"] for event in named(first, "script_printed")] == ["stage 1 has ended at its step 10"]
 
     moved = first.run_dir.rename(tmp_path / "moved")

@@ -62,7 +62,8 @@ def main(out):
                 loss = nn.functional.mse_loss(wrapped(inputs), targets)
                 loss.backward()
                 counts["steps"] += run.step(loss)
-        del wrapped
+        # A process that starts in a later stage must have the loop's variables too.
+        del wrapped, loss
         end_stage(model, optimizer)
         if run.is_first:
             print(f"stage {stage + 1} has ended at its step {run.step_number}")  # noqa: T201

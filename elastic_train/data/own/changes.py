@@ -7,18 +7,22 @@ of the loop. Neither would see such a change.
 from __future__ import annotations
 
 import inspect
+import operator
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
+import xxhash
 
 _MOST_OWNERS = 32
 _MOST_ENTRIES = 16
 """Of a longer list only so many are compared, and of an array the next number. This runs for each batch."""
 _ARRAY_ENTRIES = 256
+_WHOLE_BYTES, _WHOLE_ENTRIES = 1 << 27, 1 << 21
+"""A thorough search compares all of a dataset's array or list up to this size, in less than 0.1 s."""
 _PLAIN = (bool, int, float, str, bytes, type(None), np.generic)
 _CONTAINERS = (list, tuple, dict, set, deque)
 
@@ -41,14 +45,15 @@ class Attributes:
                 self._owners[path] = owner
                 unseen += ((f"{path}.{name}", value) for name, value in vars(owner).items() if name[0] != "_")
         self.ignored: set[str] = set()
-        self._marks = self._present()
+        self._marks = self._present(_mark)
+        self._contents = self._present(_content, "dataset")
 
-    def take_changes(self) -> Changes:
-        """Return what has changed since the last call."""
-        before, self._marks = self._marks, self._present()
+    def take_changes(self, *, is_thorough: bool = False) -> Changes:
+        """Return what has changed since the last call. Only a thorough one sees each entry of a long list or array."""
+        before, self._marks = self._marks, self._present(_mark)
+        changes = self._take_changed_contents() if is_thorough else {}
         if before == self._marks:
-            return {}
-        changes = {}
+            return changes
         for place, mark in self._marks.items():
             path, value = ".".join(place), vars(self._owners[place[0]])[place[1]]
             # A file that a first read has opened is nothing that another process needs.
@@ -65,10 +70,17 @@ class Attributes:
                 attributes = vars(self._owners[path])
                 attributes[name] = _filled(attributes.get(name), value)
 
-    def _present(self) -> dict[tuple[str, str], object]:
+    def _take_changed_contents(self) -> Changes:
+        before, self._contents = self._contents, self._present(_content, "dataset")
+        places = (place for place, content in self._contents.items() if content != before.get(place, content))
+        values = {".".join(place): vars(self._owners[place[0]])[place[1]] for place in places}
+        return {path: value for path, value in values.items() if path not in self.ignored and is_plain(value)}
+
+    def _present(self, describe: Callable[[Any], object], root: str = "") -> dict[tuple[str, str], object]:
         return {
-            (path, name): _mark(value)
+            (path, name): describe(value)
             for path, owner in self._owners.items()
+            if path.startswith(root)
             for name, value in vars(owner).items()
             # What else is private belongs to the workings of a module, a stream or a library.
             if name[0] != "_" or (path.startswith("dataset") and isinstance(value, int | float | str))
@@ -100,6 +112,28 @@ def _mark(value: Any, depth: int = 2) -> object:
     if isinstance(value, torch.Tensor) and not value.is_inference():
         return id(value), value._version
     return id(value)
+
+
+def _content(value: Any) -> object:
+    """Return what changes with any entry of an array, and when one of a list or a dict is replaced."""
+    if isinstance(value, np.ndarray) and not isinstance(value, np.memmap) and value.nbytes <= _WHOLE_BYTES:
+        return xxhash.xxh3_64_intdigest(value.tobytes())
+    if isinstance(value, list | dict) and len(value) <= _WHOLE_ENTRIES:
+        return _Entries(value.values() if isinstance(value, dict) else value)
+    return None
+
+
+class _Entries:
+    """Equal if they are the same objects. It keeps them, so that no other gets the address of one."""
+
+    __hash__ = object.__hash__
+
+    def __init__(self, entries: Iterable[Any]) -> None:
+        self._all = tuple(entries)
+
+    def __eq__(self, other: object) -> bool:
+        is_alike = isinstance(other, _Entries) and len(other._all) == len(self._all)
+        return is_alike and all(map(operator.is_, self._all, cast(_Entries, other)._all))
 
 
 @torch.no_grad()

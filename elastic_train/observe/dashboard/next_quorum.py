@@ -94,7 +94,8 @@ def _next_sync(history: RunHistory, config: RunConfig | None) -> int | None:
     if config is None or _averages_gradients(history, config):
         return None
     step = history.run_state.committed_step
-    return min(step + max(1, config.diloco.sync_every_at(step) // config.diloco.fragments), config.training.steps)
+    last_step = history.run_state.steps or config.training.steps
+    return min(step + max(1, config.diloco.sync_every_at(step) // config.diloco.fragments), last_step)
 
 
 def _status(

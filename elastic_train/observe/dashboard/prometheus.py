@@ -45,7 +45,7 @@ _SOURCES = {
 """The metrics of each source, by their names in `source_fields`."""
 
 _FIGURES: Mapping[str, tuple[str, Callable[[ReplicaView], float | None]]] = {
-    "incarnation": ("Restarts of the replica", lambda view: view.incarnation),
+    "incarnation": ("Restarts of the replica", lambda view: view.restarts),
     "step": ("Nominal inner step that the replica has reached", lambda view: view.step),
     "loss": ("Loss at the replica's last logged step", lambda view: view.loss),
     "grad_norm": ("Gradient norm at the replica's last logged step", lambda view: view.grad_norm),

@@ -327,7 +327,7 @@ def _replica(slot: int, run: Run) -> dict[str, object]:
     return {
         "slot": slot,
         "condition": vocabulary.condition(view, run_state, is_abandoned=run.is_abandoned),
-        "restarts": view.incarnation,
+        "restarts": view.restarts,
         "hosts": vocabulary.listed(view.hosts),
         "pids": vocabulary.listed(view.pids),
         "log": vocabulary.log_of(view),

@@ -39,6 +39,7 @@ from elastic_train.diloco.common.recent_syncs import RecentSyncs
 from elastic_train.diloco.engine import OuterSync
 from elastic_train.diloco.model_tensors import (
     CARRIED,
+    MODULE,
     OtherState,
     canonical_fqn,
     frozen_parameters,
@@ -95,9 +96,10 @@ def copy_full_state(
     entries: dict[str, Any] = {}
     if _has_flat_state(engine, diloco):
         _register_snapshot_tensors(parts, engine, diloco, copies)
-        entries[OUTER_MOMENTUM] = by_parameter(parts, diloco.fragments, engine.momentum(), copies)
-        if _has_own_anchor(parts, diloco):
-            entries[OUTER_ANCHOR] = by_parameter(parts, diloco.fragments, engine.anchor(), copies)
+        flats = {OUTER_MOMENTUM: engine.momentum()}
+        flats |= {OUTER_ANCHOR: engine.anchor()} if _has_own_anchor(parts, diloco) else {}
+        for section, flat in flats.items():
+            entries[section] = _without_foreign_buffers(parts, by_parameter(parts, diloco.fragments, flat, copies))
     if state.other is not None:
         entries[OTHER_STATE] = copies.of(state.other.tensors())
     return {
@@ -200,8 +202,22 @@ def _entries_to_write(model_parts: Sequence[nn.Module]) -> Iterator[tuple[str, A
         for module in modules:
             if hasattr(module, "wqkv"):
                 hooks.enter_context(module.register_state_dict_post_hook(keep_on_one_rank))
-        entries = model_entries(model_parts)
+        entries = _without_foreign_buffers(model_parts, model_entries(model_parts))
     return ((name, entries.pop(name)) for name in list(entries))
+
+
+def _without_foreign_buffers(model_parts: Sequence[nn.Module], entries: dict[str, Any]) -> dict[str, Any]:
+    """Leave the buffers of a user's model to rank 0, whose model a script for DDP saves.
+
+    With DiLoCo each rank has its own. torch's writer would take a mean from one rank, and its variance from another.
+    """
+    if not (dist.is_initialized() and dist.get_rank()):
+        return entries
+    buffers = (each for part in model_parts for each in part.named_buffers(remove_duplicate=False))
+    foreign = {
+        canonical_fqn(name) for name, each in buffers if name.startswith(MODULE) and not isinstance(each, DTensor)
+    }
+    return {name: value for name, value in entries.items() if name not in foreign}
 
 
 @torch.no_grad()

@@ -163,9 +163,8 @@ class FailureDetector:
             if reason := standstill_reason(sample.waiting_for(samples.values()), now, self._timeouts, stalled_at):
                 # A rank that hangs stops the others at their next collective, a moment earlier or later.
                 midway = (sample.progress_at + now) / 2
-                stuck = [
-                    other for other in samples.values() if other.progress_at < midway and other.phase is not Phase.IDLE
-                ]
+                timed = (other for other in samples.values() if other.phase in self._timeouts.progress_s)
+                stuck = [other for other in timed if other.progress_at < midway]
                 may_wait = len(stuck) > 1 or (self._has_neighbours and len(self._ranks) == 1)
                 if may_wait and sample.phase is not Phase.DATA:
                     reason += "; it may wait for another rank, which the stack traces show"

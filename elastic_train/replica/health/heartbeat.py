@@ -60,6 +60,8 @@ class Phase(IntEnum):
     """Reading from a data hub, inside any other phase."""
     FIRST_EVALUATE = 9
     """An evaluation that may have to compile the model, or to connect the ranks."""
+    SCRIPT = 10
+    """A script's lines after a loop. They may take any time."""
 
 
 _RUNS_THE_MODEL = (Phase.STEP, Phase.FIRST_STEP, Phase.EVALUATE, Phase.FIRST_EVALUATE)
@@ -100,7 +102,7 @@ class PhaseTimeouts:
     """Seconds that a rank may spend without progress."""
 
     progress_s: Mapping[Phase, float]
-    """By phase. An idle rank has no timeout."""
+    """By phase. ``IDLE`` and ``SCRIPT`` have none."""
     silence_s: float
     """Without running any Python code at all."""
 
@@ -129,7 +131,7 @@ class PhaseTimeouts:
     def of_silence(self, phase: Phase) -> float:
         """Return how long a rank may run no Python code in a phase."""
         # The first read from a hub loads libraries as well.
-        is_starting = phase in (Phase.BUILD, Phase.FIRST_STEP, Phase.FIRST_EVALUATE, Phase.DATA)
+        is_starting = phase in (Phase.BUILD, Phase.FIRST_STEP, Phase.FIRST_EVALUATE, Phase.DATA, Phase.SCRIPT)
         return self.silence_s * (_START_FACTOR if is_starting else 1)
 
 

@@ -9,6 +9,8 @@
 - ``stages``: the script's loops that the run has finished already
 - ``trainer``: connects the script to the training loop
 - ``step``: what a step does around the script's passes
+- ``once_a_step``: guards what the script does after each batch, and means for each step
+- ``loader``: the run's loader, for the script's batch
 - ``data``: its data, and what the replicas must agree on in it
 - ``model``: the tensors of its model that the replicas keep equal
 - ``norm_statistics``: the buffers of its norm layers, which take a mean

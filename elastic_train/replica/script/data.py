@@ -115,7 +115,7 @@ class OwnData(ScriptData):
         """The last batch that the stream's reader was asked for."""
         self._committed = 0
         self._skipped: set[str] = set()
-        self._places_read = 0
+        self._places_read = self._latest_epoch = 0
         self.is_resumed = False
         """Whether the state that it is about to load is a checkpoint's, and not a peer's."""
         self._is_resumable = True
@@ -128,6 +128,8 @@ class OwnData(ScriptData):
         except BaseException:
             self.close()
             raise
+        # What the reading of those samples has filled is a cache.
+        self._attributes.ignored.update(self._attributes.take_changes(is_thorough=True))
 
     @property
     def ahead(self) -> int:
@@ -155,7 +157,10 @@ class OwnData(ScriptData):
 
     def read(self, places: Places, upcoming: Iterable[Places] = ()) -> Any:
         """Return the batch at these places, and prepare the ``upcoming`` ones."""
-        self._take_changes()
+        # A DataLoader's workers, too, get the dataset anew in each epoch.
+        epoch = self.epoch_at(places[0]) if self.ahead and not self._given.is_stream else 0
+        self._take_changes(is_thorough=epoch > self._latest_epoch)
+        self._latest_epoch = max(epoch, self._latest_epoch)
         # A replica may train the batches of others too.
         result = self._workers.read(places, upcoming, self._task, kept=4 * (self.ahead + self.passes))
         self._places_read += len(places)
@@ -201,7 +206,7 @@ class OwnData(ScriptData):
             self._workers.call(StreamReader.seek, self._task((place,)))
 
     def state_dict(self) -> dict[str, Any]:
-        self._take_changes()
+        self._take_changes(is_thorough=True)
         mark = self._mark_before(self._committed)
         data = {"layout": self._layout, "digest": self.digest, "changes": self._changes}
         return super().state_dict() | {"data": data | {"mark": mark and tuple(mark)}}
@@ -287,14 +292,14 @@ class OwnData(ScriptData):
     def _mark_before(self, number: int) -> Mark | None:
         return self._marks.get(max((each for each in self._marks if each <= number), default=-1))
 
-    def _take_changes(self) -> None:
+    def _take_changes(self, *, is_thorough: bool = False) -> None:
         """Pass on what the script has done to its data since the last batch."""
         if self._size and len(self._given.dataset) != self._size:
             self.problem = (
                 f"the script's dataset had {self._size:,} samples and now has {len(self._given.dataset):,}, so an "
                 f"epoch cannot have each once: {_NEXT_STAGE}"
             )
-        changes = self._attributes.take_changes()
+        changes = self._attributes.take_changes(is_thorough=is_thorough)
         for path, value in list(changes.items()):
             if not (path.startswith(("dataset", "collate_fn")) and is_plain(value)):
                 del changes[path]

@@ -69,10 +69,12 @@ def follow_environment(note: Callable[[str], object]) -> None:
 def _among(share: list[str], name: str, value: str, note: Callable[[str], object]) -> str:
     """Return the devices that a script means. It counts as if the host were its own, but replicas share hosts."""
     wanted = [device.strip() for device in value.split(",")]
-    if value in ("", "-1") or set(wanted) <= set(share):
+    if value in ("", "-1") or wanted == share:
         return value
     if all(device.isdecimal() and int(device) < len(share) for device in wanted):
         return ",".join(share[int(device)] for device in wanted)
+    if set(wanted) <= set(share):
+        return value
     note(f"the script's {name} = {value} is ignored, as each replica has its own GPUs: set it before `launch`")
     return ",".join(share)
 

@@ -7,7 +7,7 @@ those, as a batch norm's, while a peer may be fetching the state of the last com
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import torch
@@ -21,11 +21,10 @@ from elastic_train.diloco.model_tensors import MODULE, canonical_fqn
 from elastic_train.replica.script.buffers import NO_SLOT, OtherBuffers
 from elastic_train.replica.script.norm_statistics import COUNT, NormStatistics, Place
 from elastic_train.replica.wrapped.layers import layer_list
-from elastic_train.tensors.hashes import hash_tensors
+from elastic_train.tensors.hashes import sampled_hashes
 from elastic_train.tensors.shards import local
 
 _OUTSIDE = "outside"
-_SAMPLED = 256
 
 
 class SharedModel(nn.Module):
@@ -119,7 +118,7 @@ class SharedModel(nn.Module):
                     f"the script changes the buffer {name}, which is sparse, quantized or sharded, so that the "
                     "replicas cannot keep it equal: make it a plain tensor"
                 )
-        before, self._frozen_hashes = self._frozen_hashes, _sampled_hashes(dict(self._frozen))
+        before, self._frozen_hashes = self._frozen_hashes, sampled_hashes(dict(self._frozen))
         if changed := [name for name, value in before.items() if value != self._frozen_hashes[name]]:
             raise ConfigError(
                 f"the script changes parameters that need no gradient, such as {changed[0].removeprefix(MODULE)}, "
@@ -128,7 +127,7 @@ class SharedModel(nn.Module):
             )
 
     def hash_teachers(self) -> dict[str, int]:
-        return _sampled_hashes({str(number): parameter for number, parameter in enumerate(self._teachers)})
+        return sampled_hashes({str(number): parameter for number, parameter in enumerate(self._teachers)})
 
     def _persistent_buffers(self) -> set[str]:
         modules = self._original[0].named_modules()
@@ -165,11 +164,6 @@ def _unwrapped(module: Any) -> nn.Module:
         return _unwrapped(module.module)
     wrapped = (child for name, child in module.named_children() if name == "_orig_mod" or not canonical_fqn(name))
     return next(map(_unwrapped, wrapped), module)
-
-
-def _sampled_hashes(tensors: Mapping[str, torch.Tensor]) -> dict[str, int]:
-    samples = {name: local(tensor.detach()).reshape(-1)[:_SAMPLED].cpu() for name, tensor in tensors.items()}
-    return {name: hash_tensors({name: sample}) for name, sample in samples.items()}
 
 
 def _checked(parameter: Any, name: str) -> Any:

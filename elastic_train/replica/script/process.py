@@ -82,7 +82,7 @@ class _ScriptProcess:
     def _exit_at_once(self, exit_process: Callable[[int], NoReturn], status: int) -> NoReturn:
         """Stand for ``os._exit``. After the loop, scripts call it to escape a library that hangs at the exit."""
         is_script = os.getpid() == self._pid and runtime.current_thread().native_id == self._pid
-        if status == 0 and is_script and self._phase is Phase.IDLE:
+        if status == 0 and is_script and self._phase in (Phase.IDLE, Phase.SCRIPT):
             self._end(None)
         exit_process(status)
 

@@ -34,13 +34,13 @@ class _SharedSigterm:
 
     def install(self) -> None:
         signal.signal(signal.SIGTERM, self._on_sigterm)
-        signal.signal, signal.getsignal = self._signal, self._getsignal  # type: ignore[assignment]
+        signal.signal, signal.getsignal = self._signal, self._getsignal
         os.set_blocking(self._wakeup, False)
         signal.set_wakeup_fd(self._wakeup, warn_on_full_buffer=False)
         runtime.Thread(target=self._listen, name="sigterm", daemon=True).start()
         os.register_at_fork(before=self._hold_back, after_in_parent=self._let_through, after_in_child=self._leave_fork)
 
-    def _signal(self, signalnum: int, handler: Any, /) -> Any:
+    def _signal(self, signalnum: int, handler: Any) -> Any:
         if signalnum != signal.SIGTERM or self._is_in_fork:
             return self._set_handler(signalnum, handler)
         # It raises as usual outside the main thread.
@@ -48,7 +48,7 @@ class _SharedSigterm:
         before, self._of_script = self._of_script, handler
         return before
 
-    def _getsignal(self, signalnum: int, /) -> Any:
+    def _getsignal(self, signalnum: int) -> Any:
         return self._of_script if signalnum == signal.SIGTERM and not self._is_in_fork else self._get_handler(signalnum)
 
     def _on_sigterm(self, number: int, frame: FrameType | None) -> None:

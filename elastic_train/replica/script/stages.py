@@ -25,5 +25,4 @@ class FinishedStage(NamedTuple):
             ConfigError: the script has built other objects than those of the checkpoint.
         """
         load_script(self.checkpoint, parts.model, parts.optimizers, state)
-        # As after the loop, no watchdog limits the lines that follow.
-        self.heartbeat.record_progress(Phase.IDLE)
+        self.heartbeat.record_progress(Phase.SCRIPT)

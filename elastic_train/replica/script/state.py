@@ -27,7 +27,7 @@ from elastic_train.replica.script.state_encoding import (
     flat_copy,
     has_state_dict,
 )
-from elastic_train.tensors.hashes import hash_tensors
+from elastic_train.tensors.hashes import hash_tensors, sampled_hashes
 from elastic_train.tensors.shards import StateMismatch, local
 
 _JSON = "json"
@@ -116,6 +116,11 @@ class ScriptState:
     def plain_values(self) -> bytes:
         """Return all but the tensors, to compare it."""
         return json.dumps(self._encode()[0]).encode()
+
+    def hash_entries(self) -> dict[str, int]:
+        """Return hashes of the script's tensors of floats, by their paths. A single number is taken for a statistic."""
+        tensors = {path: each for path, each in self._encode()[1].tensors.items() if path.startswith("state[")}
+        return sampled_hashes({path: t for path, t in tensors.items() if t.is_floating_point() and t.numel() > 1})
 
     def export(self) -> dict[str, torch.Tensor]:
         # As bytes, because a snapshot with an infinite number counts as damaged.

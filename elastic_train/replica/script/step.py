@@ -43,9 +43,11 @@ if TYPE_CHECKING:
     from elastic_train.data.loader import Batch
 
 _OTHER_RATES = (
-    "warning: the replicas' scripts set different learning rates, so the run takes a mean: step a schedule only under "
-    "`if run.step(loss):`, or compute the rate from run.step_number, and not from a count of batches or from a loss"
+    "the script has set different learning rates for the batches of step {}: step a schedule only under "
+    "`if run.step(loss):`, or compute the rate from run.step_number, and not from a count of batches, a clock or a loss"
 )
+_RATE_ROUNDING = 1e-6
+"""Hosts may compute a cosine differently."""
 
 
 class ScriptStep:
@@ -75,7 +77,6 @@ class ScriptStep:
         self.on_step: Callable[[float, float], None] = lambda loss, grad_norm: None
         """Gets the loss and the gradient norm of each step for which ``is_logged`` holds."""
         self.is_logged: Callable[[], bool] = lambda: False
-        self.note: Callable[[str], None] = lambda text: None
         self.data = data
         self.optimizers.carry_numbers()
         self._all_parameters = list(self.model.parameters())
@@ -85,7 +86,7 @@ class ScriptStep:
             raise ConfigError("the model has no parameter with requires_grad = True, so there is nothing to train")
         self.gradients = EarlierGradients(self._parameters)
         holders = list(_with_optimizer(state.values()))
-        self._schedules = [
+        self.schedules = [
             each for each in holders if isinstance(each, LRScheduler) and not isinstance(each, ReduceLROnPlateau)
         ]
         if not holders and self.optimizers.has_schedule:
@@ -114,6 +115,12 @@ class ScriptStep:
         """Of the running pass."""
         self._own_settings: list[float] | None = None
         """Of this replica's last pass in the running step."""
+        self._rate_problem = ""
+
+    @property
+    def problem(self) -> str:
+        """Why the run cannot go on; empty if it can."""
+        return self._rate_problem or self.data.problem
 
     # -- for the script
 
@@ -137,7 +144,7 @@ class ScriptStep:
             self._teacher_hashes = model.hash_teachers()
         # With DiLoCo a replica that is slow or has just joined skips steps. Its schedule must not stay behind for that.
         if 0 < self._steps_told < step - 1:
-            for schedule in [each for each in self._schedules if each.last_epoch == self._steps_told]:
+            for schedule in [each for each in self.schedules if each.last_epoch == self._steps_told]:
                 for _ in range(self._steps_told, step - 1):
                     schedule.step()
             self._steps_told = step - 1
@@ -296,8 +303,9 @@ class ScriptStep:
         passes, *halves = counts[: len(self._counts)]
         self._use.drop_unused(counts[len(self._counts) :])
         settings, own = mean_settings(halves, passes), self.optimizers.settings()
-        if self._own_settings not in (None, settings):
-            self.note(_OTHER_RATES)
+        pairs = zip(self._own_settings or settings, settings, strict=True)
+        if not all(math.isclose(*pair, rel_tol=_RATE_ROUNDING) for pair in pairs):
+            self._rate_problem = self._rate_problem or _OTHER_RATES.format(step)
         self._own_settings, self._was_alone = None, False
         if moves_buffers and self.model.statistics:
             total, group = tallies[len(counts) :], self._statistics_group

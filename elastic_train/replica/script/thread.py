@@ -1,4 +1,4 @@
-"""Runs a script in a thread of its own, which takes turns with the rank's actor.
+"""Lets a script, which runs in the main thread, take turns with the rank's actor.
 
 The controller asks a rank to build, to train, to save and so on, one request after the other. A script runs from top to
 bottom. So it *pauses* inside ``run.batches``: once it is ready, and again after the last step. While it pauses, its
@@ -110,10 +110,11 @@ class ScriptThread:
     def leave_loop(self) -> None:
         """Give the script its objects back. It still pauses."""
         assert self._trainer is not None, "build comes first"
-        # No watchdog limits the next lines, so only the script's own timeouts end a collective that hangs.
+        # The next lines may take any time, so only the script's own timeouts end a collective that hangs.
         self.call(self._trainer.put_back_timeouts)
         self.call(self.loop.release)
         self._trainer, self._is_first = None, False
+        self.services.heartbeat.record_progress(Phase.SCRIPT)
         # The engine's parts refer to each other, and the script may need their memory at once.
         self.call(gc.collect)
 
@@ -135,8 +136,9 @@ class ScriptThread:
         if self._trainer is not None:
             self.call(self.loop.close)
         if self._trainer is not None and self._trainer.steps and self._trainer.steps.end is TrainResult.FINISHED:
-            # Another replica has run the script to its end. A handler that saves would write over that one's result.
+            # Another replica has run the script to its end. A save here would write over that one's result.
             drop_exit_handlers()
+            self._trainer, self._is_first = None, False
         if not self._has_ended:
             self._requests.put(_Request(_close_script, runtime.Future()))
             # The supervisor limits this wait.

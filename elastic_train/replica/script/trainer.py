@@ -5,10 +5,9 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Callable, Mapping
-from contextlib import closing
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import psutil
 import torch
@@ -19,9 +18,7 @@ from elastic_train import runtime
 from elastic_train.clock import SystemClock
 from elastic_train.config import ConfigError
 from elastic_train.config.derived import global_step_tokens
-from elastic_train.config.script import reads_own_dataset, with_batch
-from elastic_train.data.host_cache.preparation import ensure_tokenizer
-from elastic_train.data.loader import Batch, training_loader
+from elastic_train.config.script import with_batch
 from elastic_train.data.position import ShardPosition
 from elastic_train.device import read_scalars
 from elastic_train.diloco.int_record import float_bits, float_of
@@ -37,13 +34,11 @@ from elastic_train.replica.rank_services import RankServices
 from elastic_train.replica.rank_setup import lift_collective_timeouts
 from elastic_train.replica.resource_use import ResourceMeter
 from elastic_train.replica.script.data import OwnData
+from elastic_train.replica.script.loader import ScriptLoader
 from elastic_train.replica.script.state import ScriptState
 from elastic_train.replica.script.step import ScriptStep, run_evaluation
 from elastic_train.replica.steps import StepParts, Steps
 from elastic_train.replica.training_state import StepCounters, TrainingState
-
-if TYPE_CHECKING:
-    from torchtitan.components.tokenizer import BaseTokenizer
 
 Evaluate = Callable[[], "float | torch.Tensor"]
 
@@ -109,24 +104,12 @@ class ScriptTrainer:
             for parameter in step_parts.model.parameters():
                 step_parts.optimizers.make_contiguous(parameter)
         incarnation = context.incarnation
-        loader = training_loader(config, incarnation.data, slot=incarnation.slot)
-        if reads_own_dataset(config):
-            interleaved = 1 if incarnation.gradients_as_release_0_4 else step_parts.passes
-            size = step_parts.data.samples * step_parts.data.shape.repeat
-            loader = replace(loader, ahead=0, pin_memory=False, dataset_size=size, interleaved=interleaved)
-        self._loader = replace(loader, replica=0, ahead=0)
-        self._loader_settings = {
-            "dp_world_size": replica_group.ranks,
-            "dp_rank": replica_group.rank,
-            "tokenizer": self._open_tokenizer(),
-            "seq_len": config.training.seq_len,
-            "local_batch_size": config.training.local_batch_size,
-        }
+        self.loader = ScriptLoader(incarnation, step_parts.data, replica_group)
         self.state = TrainingState(
             model_parts=[step_parts.model],
             optimizers=step_parts.optimizers,
             lr_schedulers=None,
-            dataloader=loader.build(**self._loader_settings),
+            dataloader=self.loader.build(),
             counters=StepCounters(),
             live=context.live,
             is_loaded=not incarnation.joining,
@@ -134,7 +117,7 @@ class ScriptTrainer:
         )
         on_device = None if device.type == "cpu" else partial(torch.cuda.mem_get_info, device)
         self._resources = ResourceMeter(incarnation.run_dir, SystemClock(), on_device)
-        step_parts.on_step, step_parts.is_logged, step_parts.note = self._write_metrics, self._is_logged, self.note
+        step_parts.on_step, step_parts.is_logged = self._write_metrics, self._is_logged
         self.loop = TrainingLoop(self, services)
         self._log_joined()
 
@@ -159,12 +142,6 @@ class ScriptTrainer:
         """Return a place in the script's own data before which the run has committed all."""
         shards = self.state.dataloader.committed.to_list()
         return len(shards) * min(ShardPosition(*row).samples for row in shards)
-
-    def first_batch(self) -> Batch:
-        """Return the data's first batch, and move no position."""
-        loader = self._loader.build(**self._loader_settings)
-        with closing(loader):
-            return next(iter(loader))
 
     def approach_peers(self, data: OwnData, first_step: int) -> None:
         """On a joiner: read up to its peers, which train on meanwhile, for as long as that shortens the gap."""
@@ -191,6 +168,8 @@ class ScriptTrainer:
             failure = ReplicaFailure(cause="config_error", rank=0, step=self.loop.step, error=self._problem)
             self.steps.end = GaveUp(failure)
         elif self._problem:
+            # The loop has ended first, and a further stage must not leave for it.
+            self._services.drain_request.withdraw()
             self.note(f"warning: {self._problem}")
 
     def add_figures(self, figures: Mapping[str, torch.Tensor]) -> None:
@@ -223,15 +202,6 @@ class ScriptTrainer:
         if self._script_state.plain_values() != before:
             self.note(_CHANGED_IN_EVALUATION)
         return MeanLoss(self._mean_of_ranks(loss), tokens=None)
-
-    def _open_tokenizer(self) -> BaseTokenizer | None:
-        data = self.context.incarnation.data
-        if data is None or data.tokenizer is None:
-            return None
-        from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
-        from torchtitan.components.tokenizer import HuggingFaceTokenizer
-
-        return HuggingFaceTokenizer(tokenizer_path=str(ensure_tokenizer(data.tokenizer)))
 
     def _log_joined(self) -> None:
         context, parts = self.context, self._parts

@@ -4,6 +4,7 @@ import copy
 import math
 import subprocess
 import sys
+import warnings
 
 import pytest
 import torch
@@ -132,7 +133,26 @@ def clipping(run, model, clip=nn.utils.clip_grad_norm_, limit=1.0, weight=2):
     return lambda loss: (clip(model.parameters(), limit), run.step(loss, weight))
 
 
+def ema_after_each_batch(run, model, _):
+    average = run.state["average"] = torch.optim.swa_utils.AveragedModel(model)
+    for batch in run.batches(DATA, 2):
+        (loss := model(batch).mean()).backward()
+        run.step(loss)
+        average.update_parameters(model)
+
+
+def schedule_after_each_batch(run, model, optimizer):
+    schedule = run.state["schedule"] = torch.optim.lr_scheduler.StepLR(optimizer, 100)
+    for batch in run.batches(DATA, 2, accumulate=2):
+        (loss := model(batch).mean()).backward()
+        run.step(loss)
+        with warnings.catch_warnings(action="ignore"):
+            schedule.step()
+
+
 MISTAKES = {
+    "changes state['average']['module.weight'] after each batch": ema_after_each_batch,
+    "changes the learning rate after each batch, and a step has 2": schedule_after_each_batch,
     "join(..., clip=NORM)": lambda run, model, _: train(run, model, step=clipping(run, model)),
     "register_step_pre_hook": lambda run, model, _: train(
         run,

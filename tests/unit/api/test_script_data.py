@@ -162,14 +162,17 @@ def test_what_accelerate_has_prepared_trains_as_in_its_own_loop(passes_loader):
                 optimizer.zero_grad()
 
         accelerator, model, optimizer, schedule, loader = prepared()
-        with elastic_train.join(model, optimizer, state={"schedule": schedule}, steps=3) as run:
+        counts = torch.zeros(2)
+        with elastic_train.join(model, optimizer, state={"schedule": schedule, "counts": counts}, steps=3) as run:
             for batch in run.batches(loader) if passes_loader else run.batches(rows, 4):
                 with accelerator.accumulate(model):
                     accelerator.backward(loss := model(batch).square().mean())
-                    if run.step(loss):
-                        schedule.step()
+                    run.step(loss)
+                    schedule.step()
                     optimizer.zero_grad()
+                counts += accelerator.sync_gradients
 
+        assert counts.tolist() == [3, 3]
         torch.testing.assert_close(model.state_dict(), stock.state_dict())
         assert accelerator.gradient_accumulation_steps == 2
     finally:

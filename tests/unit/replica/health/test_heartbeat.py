@@ -88,7 +88,8 @@ def test_a_living_rank_hangs_after_the_timeout_of_its_phase(
 
 @pytest.mark.parametrize("phase", Phase)
 def test_silence_is_a_hang_in_every_phase_with_a_longer_timeout_at_startup(phase: Phase) -> None:
-    silent_s = 60.5 if phase in (Phase.BUILD, Phase.FIRST_STEP, Phase.FIRST_EVALUATE, Phase.DATA) else 15.5
+    is_starting = phase in (Phase.BUILD, Phase.FIRST_STEP, Phase.FIRST_EVALUATE, Phase.DATA, Phase.SCRIPT)
+    silent_s = 60.5 if is_starting else 15.5
     sample = HeartbeatSample(phase=phase, step=7, progress_at=NOW - silent_s, alive_at=NOW - silent_s)
 
     assert hang_reason(replace(sample, alive_at=sample.alive_at + 1), NOW, BUDGETS) is None
@@ -98,8 +99,8 @@ def test_silence_is_a_hang_in_every_phase_with_a_longer_timeout_at_startup(phase
     )
 
 
-def test_only_the_idle_phase_has_no_timeout() -> None:
-    assert [phase for phase in Phase if phase not in BUDGETS.progress_s] == [Phase.IDLE]
+def test_only_idling_and_a_script_s_own_lines_have_no_timeout() -> None:
+    assert [phase for phase in Phase if phase not in BUDGETS.progress_s] == [Phase.IDLE, Phase.SCRIPT]
 
 
 def test_a_config_gives_each_phase_its_budget() -> None:

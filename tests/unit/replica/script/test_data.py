@@ -268,6 +268,36 @@ def test_a_joiner_reads_its_first_batch_with_the_changes_of_its_donor_s_script(w
         assert fresh.offsets is offsets
 
 
+class Labelled:
+    def __init__(self, kind):
+        self.labels, self.cache = kind([0] * 5000), [None] * 5000
+
+    def __len__(self):
+        return 5000
+
+    def __getitem__(self, index):
+        self.cache[index] = index
+        return int(self.labels[index])
+
+
+@pytest.mark.parametrize(
+    "kind", [list, np.array, lambda labels: dict(enumerate(labels))], ids=["list", "array", "dict"]
+)
+def test_a_single_changed_entry_reaches_a_joiner_and_the_next_epoch_s_workers_but_a_cache_does_not(kind):
+    def loader(workers):
+        return DataLoader(Labelled(kind), sampler=[1777, 3], collate_fn=list, num_workers=workers)
+
+    loaders = loader(0), loader(0), loader(1)
+    with data_of(loaders[0]) as donor, data_of(loaders[1]) as joiner, data_of(loaders[2]) as with_workers:
+        for data, own in ((donor, loaders[0]), (with_workers, loaders[2])):
+            assert data.read((0,), [(1,), (2,)]) == [0]
+            own.dataset.labels[1777] = 9
+        heal(joiner, donor)
+
+        assert joiner.read((2,)) == with_workers.read((2,)) == [9]
+        assert donor.state_dict()["data"]["changes"].keys() == {"dataset.labels"}
+
+
 def test_a_sampler_is_run_again_for_a_replica_whose_share_lags_behind():
     def loader():
         torch.manual_seed(0)

@@ -150,3 +150,15 @@ def test_the_allocator_of_a_script_replaces_the_default_and_a_late_variable_is_n
 
     assert "PYTORCH_ALLOC_CONF" not in os.environ
     assert [text.split(" too late")[0] for text in notes] == ["the script sets OMP_PROC_BIND"]
+
+
+def test_ranks_that_each_take_the_gpu_of_their_local_rank_get_different_ones(monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "1,2,3")
+    monkeypatch.setattr(type(os.environ), "__setitem__", type(os.environ).__setitem__)
+    follow_environment(pytest.fail)
+
+    def chosen(value):
+        os.environ["CUDA_VISIBLE_DEVICES"] = value
+        return os.environ["CUDA_VISIBLE_DEVICES"]
+
+    assert list(map(chosen, ["0", "1", "2", "1,2,3"])) == ["1", "2", "3", "1,2,3"]

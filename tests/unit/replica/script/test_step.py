@@ -313,6 +313,20 @@ def test_a_teacher_inside_the_model_is_carried_as_state_and_must_not_change_in_a
         make_step(4, torch.ones(1, 1, 1), {donor: [0]})
 
 
+@pytest.mark.parametrize(("other_rate", "is_refused"), [(0.1 * (1 + 1e-15), False), (0.101, True)])
+def test_replicas_must_set_the_same_rate_up_to_rounding(other_rate, is_refused):
+    replicas = [with_sgd(nn.Linear(1, 1)) for _ in range(2)]
+    for replica, rate in zip(replicas, (0.1, other_rate), strict=True):
+        replica.optimizer.param_groups[0]["lr"] = rate
+        replica.parts.data.problem = ""
+
+    make_step(7, torch.ones(2, 1, 1), {replica: [slot] for slot, replica in enumerate(replicas)})
+
+    assert ["different learning rates for the batches of step 7" in each.parts.problem for each in replicas] == [
+        is_refused
+    ] * 2
+
+
 def test_lbfgs_is_refused():
     model = nn.Linear(1, 1)
 
