@@ -261,8 +261,9 @@ class RecoveryConfig:
 
     silence_timeout_s: Positive = 15.0
     """Heartbeat timeout of a rank. Without heartbeats a process is stopped or holds the GIL, and counts as hanging in
-    any phase. Until its first inner step is done, the timeout is four times as long. A rank on a GPU also holds the GIL
-    while it waits for another rank, so in a step or an evaluation this timeout applies to it only if it is stopped."""
+    any phase. Until its first inner step is done, and after a script's loop, the timeout is four times as long. A rank
+    on a GPU also holds the GIL while it waits for another rank, so in a step or an evaluation this timeout applies to
+    it only if it is stopped."""
 
     host_timeout_s: Positive = 10.0
     """Heartbeat timeout of a remote host. After it the host counts as lost, and its replicas as failed."""

@@ -114,5 +114,6 @@ def report(figures: Mapping[str, Any], show: Callable[[Mapping[str, Any]], None]
         show(figures)
         for reason in figures["failed"]:
             click.echo(f"not to be trusted: {reason}")
-        click.echo(f"runs: {figures['run_dir']}")
+        if "run_dir" in figures:
+            click.echo(f"runs: {figures['run_dir']}")
     return FAILED if figures["failed"] else PASSED

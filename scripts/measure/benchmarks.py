@@ -58,6 +58,7 @@ COMMANDS = {
     "overhead": "bench_overhead --rounds 18 --batch 2",
     "step": "bench_goodput step --rounds 20",
     "own_loop": "bench_own_loop",
+    "own_data": "bench_own_data",
     "sync": "bench_sync --replicas 2 --millions 200 --rounds 5 --long_syncs 0 --connection_mbit 0",
     "device": "bench_device",
     "host_memory": "bench_host_memory",

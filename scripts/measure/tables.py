@@ -355,6 +355,20 @@ def _own_loop(figures: Figures) -> str:
     )
 
 
+def _own_data(figures: Figures) -> str:
+    cases = figures["own_data"]["cases"]
+    kinds = {
+        "loader": "a shuffled `DataLoader`, whose dataset tokenizes",
+        "stream": "a stream that tokenizes in `map`",
+        "stream_collated": "a stream of texts, which `collate_fn` tokenizes",
+    }
+    header = ["", *dict.fromkeys(f"{case['replicas']} replicas" for case in cases)]
+    cell = "{ratio:.2f} times {plain_ms:.0f} ms".format_map
+    return table(
+        header, [[text, *(cell(each) for each in cases if each["kind"] == kind)] for kind, text in kinds.items()]
+    )
+
+
 def _device(figures: Figures) -> str:
     diloco, gradients, memory = figures["device"]["diloco"], figures["device"]["gradients"], figures["host_memory"]
     counted = {
@@ -475,6 +489,7 @@ _BLOCKS: Mapping[str, Callable[[Figures], str]] = {
     "overhead": _overhead,
     "sync": _sync,
     "own_loop": _own_loop,
+    "own_data": _own_data,
     "device": _device,
     "scale": _scale,
     "store": _store,
