@@ -15,10 +15,6 @@ def unwrapped(value: Any) -> Any:
     return value if inner is None else unwrapped(getattr(value, inner))
 
 
-def is_accelerated() -> bool:
-    return _gradient_state() is not None
-
-
 def accumulation_steps() -> int:
     """Return the batches of a step that the script has given accelerate; 1 without that."""
     return int(state.num_steps) if (state := _gradient_state()) else 1

@@ -16,7 +16,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from elastic_train import runtime
-from elastic_train.api.accelerate_objects import is_accelerated, taking_over_accumulation, tell_accelerate, unwrapped
+from elastic_train.api.accelerate_objects import taking_over_accumulation, tell_accelerate, unwrapped
 from elastic_train.api.alone import LoopAlone
 from elastic_train.config import ConfigError
 from elastic_train.config.script import reads_own_dataset
@@ -157,7 +157,7 @@ class ScriptLoop:
             is_new = self._take_pass(loss, weight)
             assert self._once_a_step is not None
             if not self._is_warming_up:
-                self._once_a_step.watch(caller, has_stepped=is_new)
+                self._once_a_step.watch(self.step_number, caller, has_stepped=is_new)
         tell_accelerate(ends_step=is_new)
         return is_new
 
@@ -258,7 +258,7 @@ class ScriptLoop:
             shared=parts.live_objects,
             group=self._group,
         )
-        self._once_a_step = OnceAStep(parts, state, is_told_otherwise=is_accelerated())
+        self._once_a_step = OnceAStep(parts, state)
         if thread is None:
             self._alone = LoopAlone(parts, self._group.rank)
             return parts
@@ -266,11 +266,11 @@ class ScriptLoop:
         if self._data is not None:
             self._data.is_resumed = finished is not None or not (incarnation.joining or incarnation.resume is None)
         if finished is not None:
-            self._length = self._fixed_step = finished.steps
+            self._length = finished.steps
             return parts
         from elastic_train.replica.script.trainer import ScriptTrainer
 
-        self._first_step = thread.first_step
+        self._first_step = parts.first_step = thread.first_step
         evaluate = self._evaluate and self._evaluate_as_the_script
         self._trainer = ScriptTrainer(thread.services, self._group, self._model, parts, state, evaluate)
         if self._own_length not in (None, self._length):
@@ -293,9 +293,9 @@ class ScriptLoop:
         self._is_warming_up, self._fixed_step = False, None
 
     def _pass_through(self, parts: ScriptStep) -> Iterator[Any]:
-        """Give the loop of a finished stage one batch, since the lines after it may use its variables."""
+        """Give the loop of a finished stage its first batch, since the lines after it may use its variables."""
         assert self._thread is not None
-        services = self._thread.services
+        services, self._fixed_step = self._thread.services, 1
         with services.heartbeat.during(Phase.FIRST_STEP):
             yield from self._pass_once(parts, ScriptLoader(services.incarnation, parts.data, self._group))
 
@@ -334,6 +334,8 @@ class ScriptLoop:
                 self._after_pass()
                 self._pass, self._has_stepped = next(passes, None), False
                 if self._steps.end is not None:
+                    self._has_stepped = True
+                    self._note_epoch()
                     return
                 parts.begin_pass(self.step_number, self._pass.micro_batch if self._pass else None)
                 if self._data and trainer and (is_first or self.step_number % _RELEASE_STEPS == 0):
@@ -360,7 +362,13 @@ class ScriptLoop:
             yield batch
         except GeneratorExit:
             self._is_left = True
+            self._note_epoch()
             raise
+
+    def _note_epoch(self) -> None:
+        """A stream can tell it only while its reader lives, and the script may ask after its loop."""
+        if self._data is not None and self._has_stepped:
+            self._data.epoch_at(self._trained_places())
 
     def _take_pass(self, loss: torch.Tensor, weight: int) -> bool:
         """Return whether the script is to hear of a step."""
@@ -458,6 +466,7 @@ class ScriptLoop:
         with self._on_host():
             if self._finished is not None and self._state is not None:
                 self._finished.load(self._parts, self._state)
+                self._fixed_step = self._finished.steps
             if self._thread is not None and self._trainer is not None:
                 self._trainer.report_problem()
                 self._thread.pause()

@@ -10,8 +10,8 @@ import inspect
 import operator
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from itertools import islice
-from typing import Any, cast
+from itertools import compress, islice
+from typing import Any
 
 import numpy as np
 import torch
@@ -22,7 +22,7 @@ _MOST_ENTRIES = 16
 """Of a longer list only so many are compared, and of an array the next number. This runs for each batch."""
 _ARRAY_ENTRIES = 256
 _WHOLE_BYTES, _WHOLE_ENTRIES = 1 << 27, 1 << 21
-"""A thorough search compares all of a dataset's array or list up to this size, in less than 0.1 s."""
+"""Up to this size ``take_changed_entries`` compares all of an array or a list, in about 0.1 s."""
 _PLAIN = (bool, int, float, str, bytes, type(None), np.generic)
 _CONTAINERS = (list, tuple, dict, set, deque)
 
@@ -48,12 +48,12 @@ class Attributes:
         self._marks = self._present(_mark)
         self._contents = self._present(_content, "dataset")
 
-    def take_changes(self, *, is_thorough: bool = False) -> Changes:
-        """Return what has changed since the last call. Only a thorough one sees each entry of a long list or array."""
+    def take_changes(self) -> Changes:
+        """Return what has changed since the last call. Of a long list or array it sees only some entries."""
         before, self._marks = self._marks, self._present(_mark)
-        changes = self._take_changed_contents() if is_thorough else {}
         if before == self._marks:
-            return changes
+            return {}
+        changes = {}
         for place, mark in self._marks.items():
             path, value = ".".join(place), vars(self._owners[place[0]])[place[1]]
             # A file that a first read has opened is nothing that another process needs.
@@ -70,7 +70,8 @@ class Attributes:
                 attributes = vars(self._owners[path])
                 attributes[name] = _filled(attributes.get(name), value)
 
-    def _take_changed_contents(self) -> Changes:
+    def take_changed_entries(self) -> Changes:
+        """Return a dataset's lists and arrays in which any entry has changed since the last call."""
         before, self._contents = self._contents, self._present(_content, "dataset")
         places = (place for place, content in self._contents.items() if content != before.get(place, content))
         values = {".".join(place): vars(self._owners[place[0]])[place[1]] for place in places}
@@ -124,7 +125,7 @@ def _content(value: Any) -> object:
 
 
 class _Entries:
-    """Equal if they are the same objects. It keeps them, so that no other gets the address of one."""
+    """Equal if they are the same objects, or fill a cache's None. It keeps them, so that no other gets an address."""
 
     __hash__ = object.__hash__
 
@@ -132,8 +133,10 @@ class _Entries:
         self._all = tuple(entries)
 
     def __eq__(self, other: object) -> bool:
-        is_alike = isinstance(other, _Entries) and len(other._all) == len(self._all)
-        return is_alike and all(map(operator.is_, self._all, cast(_Entries, other)._all))
+        if not isinstance(other, _Entries) or len(other._all) != len(self._all):
+            return False
+        replaced = compress(other._all, map(operator.is_not, self._all, other._all))
+        return all(earlier is None for earlier in replaced)
 
 
 @torch.no_grad()

@@ -51,6 +51,7 @@ class StreamTask(NamedTuple):
 
 class ReadStream(NamedTuple):
     batch: Any
+    epoch: int
     marks: list[Mark]
     """Those that the reader has passed since its last batch."""
 
@@ -85,12 +86,12 @@ class StreamReader:
         self._batches: Iterator[_Read] = iter(())
 
     def read(self, task: StreamTask) -> ReadStream:
-        samples = self._find(task).samples
+        epoch, samples = self._find(task)
         seed_generators(self._seed, "batch", task.number)
         marks, self._marks = self._marks, []
         # The batch may be read again, and a collator may take entries out of its samples.
         samples = [copy.copy(sample) if isinstance(sample, dict) else sample for sample in samples]
-        return ReadStream(self._given.collate(samples if self._given.is_batched else samples[0]), marks)
+        return ReadStream(self._given.collate(samples if self._given.is_batched else samples[0]), epoch, marks)
 
     def seek(self, task: StreamTask) -> None:
         self._find(task)

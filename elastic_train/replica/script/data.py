@@ -110,9 +110,14 @@ class OwnData(ScriptData):
         roots = {"stream" if given.is_stream else "dataset": given.dataset, "collate_fn": given.collate}
         self._attributes = Attributes(roots | ({"sampler": given.sampler} if self._order else {}))
         self._changes: Changes = {}
+        self._changed_entries: Changes = {}
+        """Further ones, of single entries. They are found at any time, and reach the workers with the next epoch."""
         self._marks: dict[int, Mark] = {}
         self._furthest = 0
         """The last batch that the stream's reader was asked for."""
+        self._stream_epoch = 0
+        """As that reader has last told it."""
+        self._is_closed = False
         self._committed = 0
         self._skipped: set[str] = set()
         self._places_read = self._latest_epoch = 0
@@ -129,7 +134,7 @@ class OwnData(ScriptData):
             self.close()
             raise
         # What the reading of those samples has filled is a cache.
-        self._attributes.ignored.update(self._attributes.take_changes(is_thorough=True))
+        self._attributes.ignored.update(self._attributes.take_changed_entries())
 
     @property
     def ahead(self) -> int:
@@ -157,15 +162,18 @@ class OwnData(ScriptData):
 
     def read(self, places: Places, upcoming: Iterable[Places] = ()) -> Any:
         """Return the batch at these places, and prepare the ``upcoming`` ones."""
-        # A DataLoader's workers, too, get the dataset anew in each epoch.
-        epoch = self.epoch_at(places[0]) if self.ahead and not self._given.is_stream else 0
-        self._take_changes(is_thorough=epoch > self._latest_epoch)
-        self._latest_epoch = max(epoch, self._latest_epoch)
+        self._take_changes()
+        if self.ahead and not self._given.is_stream and (epoch := self.epoch_at(places[0])) > self._latest_epoch:
+            # A DataLoader's workers, too, get the dataset anew in each epoch.
+            self._latest_epoch = epoch
+            self._pass_on(self._changed_entries | self._attributes.take_changed_entries())
+            self._changed_entries = {}
         # A replica may train the batches of others too.
         result = self._workers.read(places, upcoming, self._task, kept=4 * (self.ahead + self.passes))
         self._places_read += len(places)
         if self._given.is_stream:
             self._marks |= {mark.number: mark for mark in result.marks}
+            self._stream_epoch = result.epoch
         elif result.errors:
             self._note_skipped(result.errors)
         return result.batch if self._given.deliver is None else self._given.deliver(result.batch)
@@ -178,8 +186,12 @@ class OwnData(ScriptData):
         if self._order is not None:
             return self._order.at(self._number(place)).epoch
         if self._given.is_stream:
-            # A replica whose share lags behind must not lose its own position.
-            return self._workers.call(StreamReader.epoch_near, self._number(place), self.shape.batches)
+            if not self._is_closed:
+                # A replica whose share lags behind must not lose its own position.
+                self._stream_epoch = self._workers.call(
+                    StreamReader.epoch_near, self._number(place), self.shape.batches
+                )
+            return self._stream_epoch
         return self._number(place) // self._size
 
     def release(self, place: int) -> None:
@@ -206,14 +218,18 @@ class OwnData(ScriptData):
             self._workers.call(StreamReader.seek, self._task((place,)))
 
     def state_dict(self) -> dict[str, Any]:
-        self._take_changes(is_thorough=True)
+        self._take_changes()
+        self._changed_entries |= self._attributes.take_changed_entries()
+        # A cache may have been taken for a change, before any reading was seen to fill it.
+        found = (self._changes | self._changed_entries).items()
+        changes = {path: value for path, value in found if path not in self._attributes.ignored}
         mark = self._mark_before(self._committed)
-        data = {"layout": self._layout, "digest": self.digest, "changes": self._changes}
+        data = {"layout": self._layout, "digest": self.digest, "changes": changes, "epoch": self._stream_epoch}
         return super().state_dict() | {"data": data | {"mark": mark and tuple(mark)}}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         # Release 0.4 had only datasets, and stored nothing more of them.
-        data = state.get("data", {"layout": "", "digest": "", "changes": {}, "mark": None})
+        data = state.get("data", {"layout": "", "digest": "", "changes": {}, "mark": None, "epoch": 0})
         if data["layout"] != self._layout:
             raise ConfigError(
                 f"run.batches has {self._layout or 'a dataset'} here, and had {data['layout'] or 'a dataset'} in the "
@@ -229,10 +245,12 @@ class OwnData(ScriptData):
         self._attributes.apply(data["changes"])
         self._changes |= self._attributes.take_changes() | data["changes"]
         self._workers.pass_on(self._changes)
+        self._stream_epoch = data["epoch"]
         if data["mark"] is not None:
             self._marks[data["mark"][0]] = Mark(*data["mark"])
 
     def close(self) -> None:
+        self._is_closed = True
         self._workers.close()
 
     @property
@@ -292,14 +310,14 @@ class OwnData(ScriptData):
     def _mark_before(self, number: int) -> Mark | None:
         return self._marks.get(max((each for each in self._marks if each <= number), default=-1))
 
-    def _take_changes(self, *, is_thorough: bool = False) -> None:
+    def _take_changes(self) -> None:
         """Pass on what the script has done to its data since the last batch."""
         if self._size and len(self._given.dataset) != self._size:
             self.problem = (
                 f"the script's dataset had {self._size:,} samples and now has {len(self._given.dataset):,}, so an "
                 f"epoch cannot have each once: {_NEXT_STAGE}"
             )
-        changes = self._attributes.take_changes(is_thorough=is_thorough)
+        changes = self._attributes.take_changes()
         for path, value in list(changes.items()):
             if not (path.startswith(("dataset", "collate_fn")) and is_plain(value)):
                 del changes[path]
@@ -309,6 +327,9 @@ class OwnData(ScriptData):
                         f"the script changes {path} in its loop, which a restarted replica would not get: change only "
                         f"numbers, strings or arrays of a dataset, use a method set_epoch, or {_NEXT_STAGE}"
                     )
+        self._pass_on(changes)
+
+    def _pass_on(self, changes: Changes) -> None:
         if changes:
             self._changes |= changes
             self._workers.pass_on(self._changes)

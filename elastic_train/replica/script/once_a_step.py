@@ -7,6 +7,7 @@ would first show weeks into a run.
 from __future__ import annotations
 
 import dis
+from collections.abc import Iterable
 from types import FrameType
 from typing import Any, NamedTuple
 
@@ -20,7 +21,8 @@ _CHECKED_STEPS = 3
 
 class _Rates(NamedTuple):
     settings: list[float]
-    schedules: list[dict[str, Any]]
+    attributes: list[dict[str, Any]]
+    """Of each schedule."""
 
 
 class OnceAStep:
@@ -30,20 +32,17 @@ class OnceAStep:
     that. So it must be changed by a script that looks at the result of ``run.step``.
     """
 
-    def __init__(self, parts: ScriptStep, state: ScriptState, *, is_told_otherwise: bool) -> None:
-        """``is_told_otherwise``: whether the script may learn of a step without that result."""
+    def __init__(self, parts: ScriptStep, state: ScriptState) -> None:
         self._parts, self._state = parts, state
-        self._checks_left = 0 if is_told_otherwise else _CHECKED_STEPS
+        self._schedules = _with_inner(each for each in parts.schedules if hasattr(each, "step"))
         self._rates: _Rates | None = None
         self._hashes: dict[str, int] = {}
 
-    def watch(self, caller: FrameType, *, has_stepped: bool) -> None:
-        parts = self._parts
+    def watch(self, step: int, caller: FrameType, *, has_stepped: bool) -> None:
         if not has_stepped:
-            self._rates = _Rates(parts.optimizers.settings(), [each.state_dict() for each in parts.schedules])
-        elif self._checks_left:
-            self._checks_left -= 1
-            self._hashes = self._state.hash_entries() if _drops_result(caller) else {}
+            self._rates = _Rates(self._parts.optimizers.settings(), [dict(vars(each)) for each in self._schedules])
+        elif step <= _CHECKED_STEPS and _ignores_steps(caller):
+            self._hashes = self._state.hash_entries()
 
     def settle(self, step: int) -> None:
         """
@@ -51,29 +50,41 @@ class OnceAStep:
             ConfigError: the script's result would depend on failures.
         """
         (rates, self._rates), (hashes, self._hashes) = (self._rates, None), (self._hashes, {})
-        if rates is not None:
-            self._undo(rates, step)
+        if rates is not None and self._undo(rates) and step == 1 and self._parts.passes > 1:
+            # Its schedule may count batches or steps.
+            raise ConfigError(
+                f"the script changes the learning rate after each batch, and a step has {self._parts.passes}: {_REMEDY}"
+            )
         if changed := hashes and [name for name, now in self._state.hash_entries().items() if now != hashes.get(name)]:
             raise ConfigError(
                 f"the script changes {changed[0]} after each batch, and a replica may get any number of those in a "
                 f"step: {_REMEDY}"
             )
 
-    def _undo(self, rates: _Rates, step: int) -> None:
-        parts = self._parts
-        pairs = zip(parts.schedules, rates.schedules, strict=True)
-        moved = [(each, before) for each, before in pairs if each.last_epoch != before["last_epoch"]]
-        if step == 1 and parts.passes > 1 and (moved or parts.optimizers.settings() != rates.settings):
-            # Its schedule may count batches or steps.
-            raise ConfigError(
-                f"the script changes the learning rate after each batch, and a step has {parts.passes}: {_REMEDY}"
-            )
-        for schedule, before in moved:
-            schedule.load_state_dict(before)
-        parts.optimizers.load_settings(rates.settings)
+    def _undo(self, rates: _Rates) -> bool:
+        """Return whether anything had changed."""
+        has_changed = self._parts.optimizers.settings() != rates.settings
+        self._parts.optimizers.load_settings(rates.settings)
+        for schedule, before in zip(self._schedules, rates.attributes, strict=True):
+            has_changed |= any(vars(schedule).get(name) is not value for name, value in before.items())
+            vars(schedule).update(before)
+        return has_changed
 
 
-def _drops_result(caller: FrameType) -> bool:
-    """Return whether the call that a frame is making is a statement of its own."""
+def _with_inner(schedules: Iterable[Any]) -> list[Any]:
+    """Add those that they step in turn, as a ``SequentialLR`` does."""
+    found = list(schedules)
+    for schedule in found:
+        for value in vars(schedule).values():
+            for inner in value if isinstance(value, list | tuple) else [value]:
+                is_schedule = (
+                    hasattr(inner, "optimizer") and hasattr(inner, "step") and not hasattr(inner, "param_groups")
+                )
+                found += [inner] if is_schedule and not any(inner is each for each in found) else []
+    return found
+
+
+def _ignores_steps(caller: FrameType) -> bool:
+    """Return whether a frame's call of ``run.step`` is a statement of its own, and it does not ask accelerate."""
     following = (each for each in dis.get_instructions(caller.f_code) if each.offset > caller.f_lasti)
-    return next(following).opname == "POP_TOP"
+    return next(following).opname == "POP_TOP" and "sync_gradients" not in caller.f_code.co_names

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 from torch.distributed.tensor import DTensor
-from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPlateau
 
 from elastic_train.config import ConfigError
 from elastic_train.data.own_dataset import seed_generators
@@ -85,11 +85,8 @@ class ScriptStep:
         if not self._parameters:
             raise ConfigError("the model has no parameter with requires_grad = True, so there is nothing to train")
         self.gradients = EarlierGradients(self._parameters)
-        holders = list(_with_optimizer(state.values()))
-        self.schedules = [
-            each for each in holders if isinstance(each, LRScheduler) and not isinstance(each, ReduceLROnPlateau)
-        ]
-        if not holders and self.optimizers.has_schedule:
+        self.schedules = list(_with_optimizer(state.values()))
+        if not self.schedules and self.optimizers.has_schedule:
             raise ConfigError(
                 "the optimizer has a schedule that join has not got, so a restarted replica would begin it anew: pass "
                 'state={"schedule": schedule}'
@@ -114,7 +111,11 @@ class ScriptStep:
         self._slot: int | None = None
         """Of the running pass."""
         self._own_settings: list[float] | None = None
-        """Of this replica's last pass in the running step."""
+        """Of this replica's last pass."""
+        self._own_step = 0
+        """The run's step of that pass. A replica that is left out of it applies later ones as it heals."""
+        self.first_step = 0
+        """The run's step after which this stage begins."""
         self._rate_problem = ""
 
     @property
@@ -127,6 +128,7 @@ class ScriptStep:
     def begin_pass(self, step: int, micro_batch: MicroBatch | None) -> None:
         """Prepare the model and the schedules for a pass of that step. Without a micro-batch, it will be discarded."""
         model, self._slot = self.model, None if micro_batch is None else micro_batch.slot
+        self._own_step, self._own_settings = self.first_step + step, None
         if micro_batch is None:
             model.write_buffers()
         elif not self._is_alone:
@@ -144,7 +146,7 @@ class ScriptStep:
             self._teacher_hashes = model.hash_teachers()
         # With DiLoCo a replica that is slow or has just joined skips steps. Its schedule must not stay behind for that.
         if 0 < self._steps_told < step - 1:
-            for schedule in [each for each in self.schedules if each.last_epoch == self._steps_told]:
+            for schedule in [each for each in self.schedules if _steps_of(each) == self._steps_told]:
                 for _ in range(self._steps_told, step - 1):
                     schedule.step()
             self._steps_told = step - 1
@@ -304,7 +306,7 @@ class ScriptStep:
         self._use.drop_unused(counts[len(self._counts) :])
         settings, own = mean_settings(halves, passes), self.optimizers.settings()
         pairs = zip(self._own_settings or settings, settings, strict=True)
-        if not all(math.isclose(*pair, rel_tol=_RATE_ROUNDING) for pair in pairs):
+        if step == self._own_step and not all(math.isclose(*pair, rel_tol=_RATE_ROUNDING) for pair in pairs):
             self._rate_problem = self._rate_problem or _OTHER_RATES.format(step)
         self._own_settings, self._was_alone = None, False
         if moves_buffers and self.model.statistics:
@@ -334,6 +336,14 @@ class ScriptStep:
     def _share_buffers(self) -> None:
         self.model.statistics.read()
         self.model.other_buffers.share()
+
+
+def _steps_of(schedule: Any) -> int | None:
+    """Return how often one of torch's schedules has stepped; None for any other, and for one that needs a loss."""
+    if isinstance(schedule, ChainedScheduler):
+        return _steps_of(schedule._schedulers[0])
+    is_known = isinstance(schedule, LRScheduler) and not isinstance(schedule, ReduceLROnPlateau)
+    return schedule.last_epoch if is_known else None
 
 
 def _teachers(model: nn.Module, state: Iterable[Any]) -> list[nn.Parameter]:

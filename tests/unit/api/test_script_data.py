@@ -112,6 +112,20 @@ def test_repeated_steps_have_the_same_batches_and_rollouts_but_other_noise(data)
     assert run.samples == 32
 
 
+@pytest.mark.parametrize("leaves", [False, True], ids=["to the end", "by break"])
+@pytest.mark.parametrize(("steps", "epoch"), [(11, 1), (12, 2)])
+def test_a_stream_s_epoch_is_known_after_the_loop(steps, epoch, leaves):
+    model = nn.Linear(1, 1)
+
+    with elastic_train.join(model, torch.optim.SGD(model.parameters()), steps=steps) as run:
+        for batch in run.batches(numbers(), 4, collate_fn=stacked, num_workers=1):
+            (loss := model(batch).mean()).backward()
+            if run.step(loss) and leaves and run.step_number == steps:
+                break
+
+    assert run.epoch == epoch
+
+
 class Curriculum:
     def __init__(self):
         self.factor, self.offsets = 1, torch.zeros(23)

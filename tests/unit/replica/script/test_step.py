@@ -1,17 +1,20 @@
 """Several ``ScriptStep`` in one process play the replicas of a run."""
 
 import copy
+import sys
 from types import SimpleNamespace
 
 import pytest
 import torch
 from torch import nn
+from torch.optim import lr_scheduler as rates
 
 from elastic_train.config import ConfigError
 from elastic_train.diloco.gradients.model_state import WHOLE, ModelState
 from elastic_train.diloco.gradients.shares import MicroBatch
 from elastic_train.diloco.model_tensors import frozen_parameters
 from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.replica.script.once_a_step import OnceAStep
 from elastic_train.replica.script.state import ScriptState
 from elastic_train.replica.script.step import ScriptStep
 from tests.support import buffer_zoo
@@ -325,6 +328,76 @@ def test_replicas_must_set_the_same_rate_up_to_rounding(other_rate, is_refused):
     assert ["different learning rates for the batches of step 7" in each.parts.problem for each in replicas] == [
         is_refused
     ] * 2
+
+
+def test_a_replica_that_was_left_out_of_its_step_follows_a_later_one_with_another_rate():
+    late, peer = (with_sgd(nn.Linear(1, 1)) for _ in range(2))
+    late.parts.data.problem = ""
+    late.train(3, torch.ones(2, 1, 1), [1])
+    late.parts.take_tallies()
+    peer.optimizer.param_groups[0]["lr"] = 0.5
+
+    make_step(4, torch.ones(2, 1, 1), {peer: [0, 1], late: []})
+
+    assert not late.parts.problem
+
+
+class Noam:
+    def __init__(self, optimizer):
+        self.optimizer, self.count = optimizer, 0
+
+    def step(self):
+        self.count += 1
+        self.optimizer.param_groups[0]["lr"] = self.count**-0.5
+
+    def state_dict(self):
+        return {"count": self.count}
+
+    def load_state_dict(self, state):
+        self.count = state["count"]
+
+
+SCHEDULES = {
+    "by hand": Noam,
+    "chained": lambda optimizer: rates.ChainedScheduler([rates.LinearLR(optimizer), rates.StepLR(optimizer, 2)]),
+    "in sequence": lambda optimizer: rates.SequentialLR(
+        optimizer, [rates.LinearLR(optimizer), rates.CosineAnnealingLR(optimizer, 5)], [3]
+    ),
+    "one cycle": lambda optimizer: rates.OneCycleLR(optimizer, 0.1, total_steps=9),
+}
+
+
+@pytest.mark.filterwarnings("ignore:Detected call of")
+@pytest.mark.parametrize("kind", SCHEDULES)
+def test_a_schedule_s_step_after_a_batch_that_ends_no_step_is_taken_back(kind):
+    model = nn.Linear(1, 1)
+    optimizer, plain = (torch.optim.SGD(model.parameters(), 0.1, 0.9) for _ in range(2))
+    schedule, plain_schedule = SCHEDULES[kind](optimizer), SCHEDULES[kind](plain)
+    replica = Replica(model, optimizer, state={"schedule": schedule})
+    guard = OnceAStep(replica.parts, replica.state.other)
+
+    for step in range(1, 8):
+        for has_stepped in (False, False, True):
+            guard.watch(step, sys._getframe(), has_stepped=has_stepped)
+            schedule.step()
+            guard.settle(step)
+        plain_schedule.step()
+
+        assert optimizer.state_dict()["param_groups"] == plain.state_dict()["param_groups"]
+
+
+@pytest.mark.filterwarnings("ignore:Detected call of")
+def test_a_chained_schedule_follows_the_steps_that_diloco_skips():
+    model = nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    schedule = rates.ChainedScheduler([rates.ExponentialLR(optimizer, 0.5)])
+    parts = Replica(model, optimizer, state={"schedule": schedule}).parts
+    parts.tell_step(1)
+    schedule.step()
+
+    parts.begin_pass(4, MicroBatch(0, 0))
+
+    assert optimizer.param_groups[0]["lr"] == 0.5**3
 
 
 def test_lbfgs_is_refused():
