@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import operator
-import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Self, TypeVar
@@ -165,7 +164,7 @@ class ScriptRun:
         """
         if not hasattr(loss, "numel") or loss.numel() != 1:
             raise ConfigError("run.step takes the loss of the batch, as a tensor of one number")
-        return self._loop.step(loss, _count("weight", weight, least=0), caller=sys._getframe(1))
+        return self._loop.step(loss, _count("weight", weight, least=0))
 
     def once(self, make: Callable[[], _Made]) -> _Made:
         """With ``repeat``: return what ``make`` has returned when this batch first came, such as PPO's rollouts.

@@ -6,8 +6,8 @@ import copy
 import math
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, closing, nullcontext
-from types import FrameType
+from contextlib import AbstractContextManager, closing, nullcontext, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
@@ -147,7 +147,7 @@ class ScriptLoop:
             self._length = self._length or self._own_length
         return self._train(given, data)
 
-    def step(self, loss: torch.Tensor, weight: int, caller: FrameType) -> bool:
+    def step(self, loss: torch.Tensor, weight: int) -> bool:
         if self._steps is None or self._parts is None or not self._steps.is_pending:
             raise ConfigError(
                 "run.step(loss) has no batch: call it once for each batch of run.batches, which gives a batch to "
@@ -156,8 +156,8 @@ class ScriptLoop:
         with self._on_host():
             is_new = self._take_pass(loss, weight)
             assert self._once_a_step is not None
-            if not self._is_warming_up:
-                self._once_a_step.watch(self.step_number, caller, has_stepped=is_new)
+            if not (is_new or self._is_warming_up):
+                self._once_a_step.watch(self.step_number)
         tell_accelerate(ends_step=is_new)
         return is_new
 
@@ -250,15 +250,16 @@ class ScriptLoop:
         stand_ins = {
             name: objects.get(name, {}) for name, value in self.state.items() if objects.get(name) is not value
         }
-        self._state = state = ScriptState(
-            {"run": parts},
-            parts.model.device,
+        state_with = partial(
+            ScriptState,
+            device=parts.model.device,
+            group=self._group,
             entries=self.state,
             stand_ins=stand_ins,
             shared=parts.live_objects,
-            group=self._group,
         )
-        self._once_a_step = OnceAStep(parts, state)
+        self._state = state = state_with({"run": parts})
+        self._once_a_step = OnceAStep(parts, state_with({}), self._group)
         if thread is None:
             self._alone = LoopAlone(parts, self._group.rank)
             return parts
@@ -314,7 +315,7 @@ class ScriptLoop:
         with closing(data), taking_over_accumulation():
             with self._on_host():
                 parts = self._begin(given, data)
-            with parts.optimizers.reserved(self._model):
+            with parts.optimizers.reserved(self._model, parts.gradients.may_zero):
                 yield from self._hand_out(parts) if self._finished is None else self._pass_through(parts)
         self._end()
 
@@ -368,7 +369,9 @@ class ScriptLoop:
     def _note_epoch(self) -> None:
         """A stream can tell it only while its reader lives, and the script may ask after its loop."""
         if self._data is not None and self._has_stepped:
-            self._data.epoch_at(self._trained_places())
+            # It need not have a further epoch.
+            with suppress(ConfigError):
+                self._data.epoch_at(self._trained_places())
 
     def _take_pass(self, loss: torch.Tensor, weight: int) -> bool:
         """Return whether the script is to hear of a step."""

@@ -13,7 +13,7 @@ from scripts.check_loops.parts.part import Group, Part
 GROUPS = (
     runs.RANKS, runs.FAULTS, runs.ACCUMULATION, runs.STAGES, runs.LENGTHS, runs.SETTINGS,
     data.DATA, data.WORKERS, data.CHANGES, data.REPEATS,
-    models.LOSSES, models.WEIGHTS, models.PARAMETERS, models.BUFFERS,
+    models.LOSSES, models.PASSES, models.WEIGHTS, models.PARAMETERS, models.BUFFERS,
     optimizers.OPTIMIZERS, optimizers.SCHEDULES, optimizers.CLIPPING,
     objects.AVERAGES, objects.STATE, objects.EXIT_WORK,
 )  # fmt: skip

@@ -1,5 +1,6 @@
 """A script's buffers, gradients and state through a kill and a resume, against a plain loop."""
 
+import itertools
 import signal
 import subprocess
 import sys
@@ -54,33 +55,35 @@ def test_buffers_end_as_under_ddp_through_a_kill_and_a_resume(launch, tmp_path, 
 
 STEPS_AFTER_EACH_BATCH = """
     import sys, torch, elastic_train
-    model = torch.nn.Linear(1, 1, bias=False, dtype=torch.float64)
+    model = torch.nn.Linear(2, 1, bias=False, dtype=torch.float64)
     torch.nn.init.zeros_(model.weight)
     optimizer = torch.optim.SGD(model.parameters(), 1.0)
     schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
+    total = torch.zeros(1, 2, dtype=torch.float64)
     try:
-        with elastic_train.join(model, optimizer, state={"schedule": schedule}) as run:
+        with elastic_train.join(model, optimizer, state={"schedule": schedule, "total": total}) as run:
             for count, _ in enumerate(run.batches(range(50), 2)):
                 if sys.argv[1:]:
                     optimizer.param_groups[0]["lr"] = 0.99**count
                 (loss := -model.weight.sum()).backward()
                 run.step(loss)
                 schedule.step()
+                total += model.weight.detach()
     finally:
         if run.is_first:
-            print(model.weight.item())
+            print(total[0, 0].item())
 """
 
 
 @pytest.mark.slow
-def test_a_schedule_that_is_stepped_after_each_batch_moves_once_in_a_step_also_on_a_survivor(launch, tmp_path):
+def test_a_schedule_and_an_average_that_follow_each_batch_move_once_in_a_step_also_on_a_survivor(launch, tmp_path):
     (script := tmp_path / "train.py").write_text(textwrap.dedent(STEPS_AFTER_EACH_BATCH))
     settings = {"training.steps": 40, "orchestrator.replicas": 2, "debug.min_step_s": 0.1}
     run = launch(str(script), *as_flags({**settings, "faults.at": '["0.0@5:kill"]'}))
 
     assert run.wait(END_S) == 0, run.tail()
     assert [float(event["text"]) for event in named(run, "script_printed")] == [
-        pytest.approx(sum(0.99**step for step in range(40)))
+        pytest.approx(sum(itertools.accumulate(0.99**step for step in range(40))))
     ]
 
 

@@ -77,3 +77,35 @@ def test_a_lone_replica_that_is_killed_between_and_in_stages_goes_on_in_the_righ
     assert run.wait(END_S) == 0, run.tail()
     assert [event["inner_step"] for event in named(run, "run_restored")] == [6, 6]
     assert [event["text"] for event in named(run, "script_printed")] == ["606.0"]
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+def test_a_replica_that_fails_after_a_finished_stage_is_told_why_and_its_peer_keeps_the_batch(launch, tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text(
+        textwrap.dedent(
+            """
+            import torch, elastic_train
+            model, late = torch.nn.Linear(1, 1), []
+            for steps in (4, 100_000):
+                with elastic_train.join(model, torch.optim.SGD(model.parameters()), steps=steps) as run:
+                    for batch in run.batches(torch.ones(50, 1), 2):
+                        (loss := model(batch).sum()).backward()
+                        if run.step(loss) and run.step_number > 2:
+                            late.append(loss.item())
+                print(sum(late) / len(late))
+            """
+        )
+    )
+    run = launch(str(script), *as_flags({"debug.min_step_s": 0.1, "faults.at": '["1.0@9:kill"]'}))
+
+    failure = run.wait_for_event("failure_detected", END_S, lambda event: event["cause"] == "exception")
+    known = named(run, "sync_committed")[-1]["inner_step"]
+    run.wait_for_event("sync_committed", END_S, lambda event: event["inner_step"] > known + 20)
+    run.process.send_signal(signal.SIGTERM)
+
+    assert run.wait(END_S) == 130, run.tail()
+    assert "ZeroDivisionError: division by zero; the loop before had only one batch" in failure["error"]
+    assert "sum(late) / len(late)" in failure["traceback"]
+    assert "the batch shrinks" not in run.tail(200)

@@ -50,7 +50,9 @@ class ReplicaFailure:
     @property
     def is_suspect(self) -> bool:
         """Whether the replica's data may be the cause, so that a peer that trains it would fail too."""
-        return self.cause in ("exception", "data_error") or bool(self.record and self.cause in MAY_FOLLOW_THE_DATA)
+        # At step 0 it has had no batch that a peer could take over.
+        is_in_a_step = self.cause == "exception" and self.step != 0
+        return is_in_a_step or self.cause == "data_error" or bool(self.record and self.cause in MAY_FOLLOW_THE_DATA)
 
     def fields(self) -> dict[str, Any]:
         """Return the fields of the event ``failure_detected``."""

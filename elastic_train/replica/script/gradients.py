@@ -24,9 +24,32 @@ class EarlierGradients:
         self.stay_in_place = False
         """Whether passes add to them directly. An exchange beside the backward pass needs that."""
         self._has_room: bool | None = None
+        self._is_zeroed = False
+        """Whether the script drops gradients in the middle of a pass, as between two backward passes."""
+        self._versions: list[int] | None = None
+        """During a pass: ``_present_versions`` at its beginning."""
         self._held: list[torch.Tensor | None] = []
         self._copies: dict[int, torch.Tensor] = {}
         """By the parameter's index: the gradients of this step that lie in memory of our own."""
+
+    def begin_pass(self) -> None:
+        self._versions = self._present_versions() if self.stay_in_place else []
+
+    def may_zero(self) -> bool:
+        """Return whether the script's ``zero_grad`` would drop only gradients of its running pass.
+
+        Raises:
+            ConfigError: those have been added to others, or are on their way to the peers.
+        """
+        if self._versions is None or self._present_versions() == self._versions:
+            return False
+        if self.stay_in_place:
+            raise ConfigError(
+                "the script calls zero_grad() between backward() and run.step, while gradients are summed in place: "
+                "leave out diloco.overlap_backward, or use torch.autograd.grad for the other backward pass"
+            )
+        self._is_zeroed = True
+        return True
 
     @torch.no_grad()
     def set_aside(self) -> None:
@@ -34,7 +57,7 @@ class EarlierGradients:
             return
         if self._has_room is None:
             self._has_room = _has_room_for_second(self._parameters)
-            self.stay_in_place |= not self._has_room
+            self.stay_in_place |= not (self._has_room or self._is_zeroed)
         gradients = {index: each.grad for index, each in enumerate(self._parameters) if each.grad is not None}
         if new := {index: each for index, each in gradients.items() if each is not self._copies.get(index)}:
             # Unlike clones, that takes a few kernels for all.
@@ -52,7 +75,7 @@ class EarlierGradients:
         Raises:
             ConfigError: the script has dropped gradients that had to stay in place.
         """
-        held, self._held = self._held, []
+        held, self._held, self._versions = self._held, [], None
         pairs = [(each, earlier) for each, earlier in zip(self._parameters, held, strict=False) if earlier is not None]
         if self.stay_in_place:
             if any(each.grad is None or not (may_be_replaced or each.grad is earlier) for each, earlier in pairs):
@@ -68,7 +91,7 @@ class EarlierGradients:
 
     def drop(self) -> None:
         """Drop all gradients."""
-        self._held = []
+        self._held, self._versions = [], None
         self.forget()
         for parameter in self._parameters:
             parameter.grad = None
@@ -76,6 +99,10 @@ class EarlierGradients:
     def forget(self) -> None:
         """Free the copies, once the step has ended."""
         self._copies = {}
+
+    def _present_versions(self) -> list[int]:
+        """Return what changes with a backward pass."""
+        return [local(each.grad)._version for each in self._parameters if each.grad is not None]
 
 
 def _has_room_for_second(parameters: Sequence[nn.Parameter]) -> bool:

@@ -6,69 +6,100 @@ would first show weeks into a run.
 
 from __future__ import annotations
 
-import dis
 from collections.abc import Iterable
-from types import FrameType
 from typing import Any, NamedTuple
 
+import torch
+
 from elastic_train.config import ConfigError
+from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.replica.script.state import ScriptState
 from elastic_train.replica.script.step import ScriptStep
-
-_REMEDY = "do that under `if run.step(loss):`"
-_CHECKED_STEPS = 3
+from elastic_train.tensors.hashes import sampled_hashes
 
 
-class _Rates(NamedTuple):
+class _Before(NamedTuple):
+    """What the script had when ``run.step`` returned false."""
+
     settings: list[float]
     attributes: list[dict[str, Any]]
     """Of each schedule."""
+    hashes: dict[str, int]
+    """Of the averages."""
+    state: dict[str, torch.Tensor] | None
 
 
 class OnceAStep:
-    """Call ``watch`` when ``run.step`` returns, and ``settle`` when the script asks for its next batch.
+    """Undoes what a script does to its rates, schedules and averages after a batch that has ended no step.
 
-    Rates and schedules are small, so a change after a batch that has ended no step is undone. An EMA is too large for
-    that. So it must be changed by a script that looks at the result of ``run.step``.
+    An *average*, such as an EMA, is a tensor of the state with the shape of a parameter. Others may be statistics of
+    the batches. All ranks of a replica call each method together.
     """
 
-    def __init__(self, parts: ScriptStep, state: ScriptState) -> None:
-        self._parts, self._state = parts, state
-        self._schedules = _with_inner(each for each in parts.schedules if hasattr(each, "step"))
-        self._rates: _Rates | None = None
-        self._hashes: dict[str, int] = {}
+    def __init__(self, parts: ScriptStep, state: ScriptState, group: ReplicaGroup) -> None:
+        """``state`` has only the script's own objects."""
+        self._parts, self._state, self._group = parts, state, group
+        self._schedules = _with_inner(filter(_is_schedule, parts.schedules))
+        self._shapes = {each.shape for each in parts.model.parameters() if each.numel() > 1}
+        self._changes_averages: bool | None = None
+        """None until it is known. Only if it may do so is the state copied, which takes seconds for a large one."""
+        self._before: _Before | None = None
 
-    def watch(self, step: int, caller: FrameType, *, has_stepped: bool) -> None:
-        if not has_stepped:
-            self._rates = _Rates(self._parts.optimizers.settings(), [dict(vars(each)) for each in self._schedules])
-        elif step <= _CHECKED_STEPS and _ignores_steps(caller):
-            self._hashes = self._state.hash_entries()
+    def watch(self, step: int) -> None:
+        """Call it when ``run.step`` returns false."""
+        parts = self._parts
+        # With accumulation, the first step shows what the script does.
+        hashes = sampled_hashes(self._averages()) if parts.passes == 1 or step == 1 else {}
+        needs_copy = hashes and parts.passes == 1 and self._changes_averages is not False
+        attributes = [dict(vars(each)) for each in self._schedules]
+        self._before = _Before(
+            parts.optimizers.settings(), attributes, hashes, self._state.export() if needs_copy else None
+        )
 
     def settle(self, step: int) -> None:
-        """
+        """Call it when the script asks for its next batch.
+
         Raises:
-            ConfigError: the script's result would depend on failures.
+            ConfigError: with accumulation, the script may mean its change for each batch, or for each step.
         """
-        (rates, self._rates), (hashes, self._hashes) = (self._rates, None), (self._hashes, {})
-        if rates is not None and self._undo(rates) and step == 1 and self._parts.passes > 1:
-            # Its schedule may count batches or steps.
+        before, self._before = self._before, None
+        if before is None:
+            return
+        changed = "the learning rate" if self._undo_rates(before) else ""
+        if self._parts.passes == 1 or step == 1:
+            changed = self._undo_averages(before) or changed
+        if changed and step == 1 and self._parts.passes > 1:
             raise ConfigError(
-                f"the script changes the learning rate after each batch, and a step has {self._parts.passes}: {_REMEDY}"
-            )
-        if changed := hashes and [name for name, now in self._state.hash_entries().items() if now != hashes.get(name)]:
-            raise ConfigError(
-                f"the script changes {changed[0]} after each batch, and a replica may get any number of those in a "
-                f"step: {_REMEDY}"
+                f"the script changes {changed} after each batch, and a step has {self._parts.passes}, or more while a "
+                "replica is missing: do that under `if run.step(loss):`"
             )
 
-    def _undo(self, rates: _Rates) -> bool:
+    def _averages(self) -> dict[str, torch.Tensor]:
+        tensors = self._state.own_tensors().items()
+        return {path: each for path, each in tensors if each.is_floating_point() and each.shape in self._shapes}
+
+    def _undo_rates(self, before: _Before) -> bool:
         """Return whether anything had changed."""
-        has_changed = self._parts.optimizers.settings() != rates.settings
-        self._parts.optimizers.load_settings(rates.settings)
-        for schedule, before in zip(self._schedules, rates.attributes, strict=True):
-            has_changed |= any(vars(schedule).get(name) is not value for name, value in before.items())
-            vars(schedule).update(before)
+        has_changed = self._parts.optimizers.settings() != before.settings
+        self._parts.optimizers.load_settings(before.settings)
+        for schedule, attributes in zip(self._schedules, before.attributes, strict=True):
+            has_changed |= any(vars(schedule).get(name) is not value for name, value in attributes.items())
+            vars(schedule).update(attributes)
         return has_changed
+
+    def _undo_averages(self, before: _Before) -> str:
+        """Return the path of one that had changed, if any. Its counts are undone too, with all of the state."""
+        hashes = sampled_hashes(self._averages()).items() if before.hashes else ()
+        changed = max(self._group.gather_texts(next((at for at, now in hashes if now != before.hashes.get(at)), "")))
+        if changed and before.state is not None:
+            self._state.load(before.state)
+        self._changes_averages = self._changes_averages or bool(changed)
+        return changed
+
+
+def _is_schedule(value: Any) -> bool:
+    """A wrapper of an optimizer has the first two as well."""
+    return hasattr(value, "optimizer") and hasattr(value, "step") and not hasattr(value, "param_groups")
 
 
 def _with_inner(schedules: Iterable[Any]) -> list[Any]:
@@ -76,15 +107,6 @@ def _with_inner(schedules: Iterable[Any]) -> list[Any]:
     found = list(schedules)
     for schedule in found:
         for value in vars(schedule).values():
-            for inner in value if isinstance(value, list | tuple) else [value]:
-                is_schedule = (
-                    hasattr(inner, "optimizer") and hasattr(inner, "step") and not hasattr(inner, "param_groups")
-                )
-                found += [inner] if is_schedule and not any(inner is each for each in found) else []
+            for inner in filter(_is_schedule, value if isinstance(value, list | tuple) else [value]):
+                found += [] if any(inner is each for each in found) else [inner]
     return found
-
-
-def _ignores_steps(caller: FrameType) -> bool:
-    """Return whether a frame's call of ``run.step`` is a statement of its own, and it does not ask accelerate."""
-    following = (each for each in dis.get_instructions(caller.f_code) if each.offset > caller.f_lasti)
-    return next(following).opname == "POP_TOP" and "sync_gradients" not in caller.f_code.co_names

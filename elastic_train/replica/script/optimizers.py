@@ -7,6 +7,7 @@ import math
 import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from numbers import Real
 from typing import Any, NoReturn, cast
 from unittest.mock import patch
@@ -79,7 +80,7 @@ class ScriptOptimizers:
         self._own_numbers = self._unscheduled()
 
     @contextmanager
-    def reserved(self, model: nn.Module) -> Iterator[None]:
+    def reserved(self, model: nn.Module, may_zero: Callable[[], bool]) -> Iterator[None]:
         """Keep the script from stepping, and from dropping or scaling gradients that the step still needs."""
 
         def check_step(*_: object) -> None:
@@ -90,9 +91,11 @@ class ScriptOptimizers:
             for optimizer in self._optimizers:
                 undo.enter_context(optimizer.register_step_pre_hook(check_step))
             for owner in (*self._optimizers, *model.modules()):
+                stand_ins: dict[str, Any] = {"zero_grad": _ZeroGrad(owner, may_zero)}
                 # Each pass must average over the ranks, as any may be the last that this replica has in the step.
-                for name in ["zero_grad", *(["set_requires_gradient_sync"] if isinstance(owner, FSDPModule) else [])]:
-                    vars(owner)[name] = _do_nothing
+                stand_ins |= {"set_requires_gradient_sync": _do_nothing} if isinstance(owner, FSDPModule) else {}
+                for name, stand_in in stand_ins.items():
+                    vars(owner)[name] = stand_in
                     undo.callback(vars(owner).pop, name)
                 if isinstance(owner, DistributedDataParallel):
                     undo.enter_context(_without_no_sync(owner))
@@ -100,6 +103,7 @@ class ScriptOptimizers:
             # clip_grad_norm_ calls the first, under whatever name the script has imported it.
             for module, name, remedy in (
                 (nn.utils.clip_grad, "_clip_grads_with_norm_", "pass its norm as join(..., clip=NORM)"),
+                (nn.utils, "clip_grads_with_norm_", "pass its norm as join(..., clip=NORM)"),
                 (nn.utils, "clip_grad_value_", "call it in a hook of optimizer.register_step_pre_hook"),
             ):
                 undo.enter_context(patch.object(module, name, self._noticed(getattr(module, name), remedy)))
@@ -235,6 +239,21 @@ class ScriptOptimizers:
         return [(key, value) for key, value in entries if type(value) in (int, float) and key not in _SCHEDULED]
 
 
+class _ZeroGrad:
+    """Stands for ``zero_grad``, and passes on only the calls that do no harm."""
+
+    def __init__(self, owner: nn.Module | torch.optim.Optimizer, may_zero: Callable[[], bool]) -> None:
+        self._owner, self._original, self._may_zero = owner, owner.zero_grad, may_zero
+
+    def __call__(self, *arguments: Any, **options: Any) -> None:
+        if self._may_zero():
+            self._original(*arguments, **options)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A copy of the model, or one that is saved whole, gets torch's own."""
+        return partial, (type(self._owner).zero_grad, self._owner)
+
+
 def parameters_outside(model: nn.Module, optimizers: Sequence[torch.optim.Optimizer], ranks: int) -> list[torch.Tensor]:
     """Return those that the optimizers train beside the model, such as a temperature.
 
@@ -333,7 +352,7 @@ def _set(group: dict[str, Any], key: str, values: Sequence[float]) -> None:
 
 
 def _do_nothing(*_: object, **__: object) -> None:
-    """Stands for a method that would lose gradients, or leave them on one rank."""
+    """Stands for a method that would leave gradients on one rank."""
 
 
 def _unscaled(scaler: torch.GradScaler, loss: Any) -> Any:

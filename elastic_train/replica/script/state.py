@@ -27,7 +27,7 @@ from elastic_train.replica.script.state_encoding import (
     flat_copy,
     has_state_dict,
 )
-from elastic_train.tensors.hashes import hash_tensors, sampled_hashes
+from elastic_train.tensors.hashes import hash_tensors
 from elastic_train.tensors.shards import StateMismatch, local
 
 _JSON = "json"
@@ -84,7 +84,7 @@ class ScriptState:
 
     def tensors(self) -> dict[str, torch.Tensor]:
         """A checkpoint takes a name from any one rank. So what differs from rank 0's gets a name of its own."""
-        tensors = self._own_tensors()
+        tensors = self.own_tensors()
         if self._group.ranks == 1:
             return tensors
         rank, whole = self._group.rank, {name: t for name, t in tensors.items() if not isinstance(t, DTensor)}
@@ -92,6 +92,14 @@ class ScriptState:
         first = set(self._group.broadcast(self._sized_as_first(list(hashes.values()))).wait())
         differing = {name for name in whole if hashes[name] not in first}
         return {_of_rank(rank, name) if name in differing else name: tensor for name, tensor in tensors.items()}
+
+    def own_tensors(self) -> dict[str, torch.Tensor]:
+        """Return this rank's live tensors by their paths, and the JSON."""
+        content, encoder = self._encode()
+        text = json.dumps(content).encode()
+        # A snapshot reuses its memory as long as the sizes stay.
+        padded = text.ljust(max(_LEAST_JSON_BYTES, 1 << len(text).bit_length()))
+        return {_JSON: torch.frombuffer(bytearray(padded), dtype=torch.uint8), **encoder.tensors}
 
     def find_problem(self) -> str:
         """Return why a part of the state cannot be carried any more; empty if all can. Call it after each step.
@@ -117,14 +125,9 @@ class ScriptState:
         """Return all but the tensors, to compare it."""
         return json.dumps(self._encode()[0]).encode()
 
-    def hash_entries(self) -> dict[str, int]:
-        """Return hashes of the script's tensors of floats, by their paths. A single number is taken for a statistic."""
-        tensors = {path: each for path, each in self._encode()[1].tensors.items() if path.startswith("state[")}
-        return sampled_hashes({path: t for path, t in tensors.items() if t.is_floating_point() and t.numel() > 1})
-
     def export(self) -> dict[str, torch.Tensor]:
         # As bytes, because a snapshot with an infinite number counts as damaged.
-        return {name: flat_copy(local(tensor)).view(torch.uint8) for name, tensor in self._own_tensors().items()}
+        return {name: flat_copy(local(tensor)).view(torch.uint8) for name, tensor in self.own_tensors().items()}
 
     def load(self, tensors: Mapping[str, torch.Tensor]) -> None:
         def stored(name: str) -> torch.Tensor:
@@ -163,13 +166,6 @@ class ScriptState:
         if len(keys) < len(self._entries):
             encoder.problems.append("a key of the state is no string: give each entry a name")
         return {**content, _ENTRIES: [self._first_names, keys]}, encoder
-
-    def _own_tensors(self) -> dict[str, torch.Tensor]:
-        content, encoder = self._encode()
-        text = json.dumps(content).encode()
-        # A snapshot reuses its memory as long as the sizes stay.
-        padded = text.ljust(max(_LEAST_JSON_BYTES, 1 << len(text).bit_length()))
-        return {_JSON: torch.frombuffer(bytearray(padded), dtype=torch.uint8), **encoder.tensors}
 
     def _sized_as_first(self, values: list[int]) -> list[int]:
         """Return as many numbers as rank 0 has, for its broadcast."""

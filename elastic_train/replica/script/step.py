@@ -44,8 +44,10 @@ if TYPE_CHECKING:
 
 _OTHER_RATES = (
     "the script has set different learning rates for the batches of step {}: step a schedule only under "
-    "`if run.step(loss):`, or compute the rate from run.step_number, and not from a count of batches, a clock or a loss"
+    "`if run.step(loss):`, or compute the rate from run.step_number, and not from your own count, a clock or a loss"
 )
+_clip_grads_with_norm = nn.utils.clip_grads_with_norm_
+"""As it is before ``ScriptOptimizers.reserved`` watches it."""
 _RATE_ROUNDING = 1e-6
 """Hosts may compute a cosine differently."""
 
@@ -128,6 +130,7 @@ class ScriptStep:
     def begin_pass(self, step: int, micro_batch: MicroBatch | None) -> None:
         """Prepare the model and the schedules for a pass of that step. Without a micro-batch, it will be discarded."""
         model, self._slot = self.model, None if micro_batch is None else micro_batch.slot
+        self.gradients.begin_pass()
         self._own_step, self._own_settings = self.first_step + step, None
         if micro_batch is None:
             model.write_buffers()
@@ -165,7 +168,9 @@ class ScriptStep:
         if not self._has_stepped and any(p.grad is not None and p.grad.is_sparse for p in self._parameters):
             raise ConfigError("the model has sparse gradients, which cannot be averaged: set sparse=False")
         if weight and all(parameter.grad is None for parameter in self._parameters):
-            raise ConfigError("the model has no gradients: call loss.backward() before run.step(loss)")
+            raise ConfigError(
+                "the model has no gradients: call loss.backward() before run.step(loss), and no zero_grad() between"
+            )
         may_clip = self._may_clip_batches or (self._is_alone and self.passes == weight == 1)
         if self.optimizers.clipping_mistake and not may_clip:
             raise ConfigError(self.optimizers.clipping_mistake)
@@ -275,7 +280,7 @@ class ScriptStep:
             norm = nn.utils.get_total_norm(gradients)
             norm = norm.full_tensor() if isinstance(norm, DTensor) else norm
             if math.isfinite(self.clipping.max_norm):
-                nn.utils.clip_grads_with_norm_(self._parameters, self.clipping.max_norm, norm)
+                _clip_grads_with_norm(self._parameters, self.clipping.max_norm, norm)
         # An engine may sync inside the optimizer's step.
         self._share_buffers()
         self._step_optimizers()

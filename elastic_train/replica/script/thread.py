@@ -40,6 +40,10 @@ from elastic_train.replica.steps import Steps
 _LINES_AT_ONCE, _LINES_PER_S = 200, 1.0
 """What the run's log takes of the script's output."""
 _LONGEST_LINE = 1000
+_AFTER_FINISHED_STAGE = (
+    "the loop before had only one batch in this process, as the run has finished it: use what that loop collects only "
+    "under `if run.is_first:`, or keep it in its state"
+)
 
 
 class _Request(NamedTuple):
@@ -68,6 +72,8 @@ class ScriptThread:
         """None outside the script's loops."""
         self._stages = 0
         """How many the script has entered."""
+        self._has_skipped = False
+        """Whether the last of those was finished already."""
         self._is_first = services.is_first
         """Outside its loops."""
         self._end = runtime.Event()
@@ -185,7 +191,8 @@ class ScriptThread:
         self._stages += 1
         incarnation, heartbeat = self.services.incarnation, self.services.heartbeat
         heartbeat.record_progress(Phase.BUILD)
-        if self._stages < incarnation.stage.number:
+        self._has_skipped = self._stages < incarnation.stage.number
+        if self._has_skipped:
             # Another process has run the lines after that loop as the first.
             self._is_first, checkpoint = False, incarnation.stage.finished[self._stages - 1]
             return FinishedStage(checkpoint.info.step - self.first_step, checkpoint.path, heartbeat)
@@ -246,6 +253,9 @@ class ScriptThread:
                 said = self._last_error if isinstance(end.code, int) else str(end.code)
                 kind = RuntimeError if self._stages else ConfigError
                 failure = kind(f"{self._name} has exited with an error{said and ': '}{said}")
+        if self._has_skipped and isinstance(failure, NameError | ArithmeticError | LookupError | ValueError):
+            cause, failure = failure, RuntimeError(f"{type(failure).__name__}: {failure}; {_AFTER_FINISHED_STAGE}")
+            failure.with_traceback(cause.__traceback__)
         self._end.set()
         if not self._running.done():
             self._running.set_result(None) if failure is None else self._running.set_exception(failure)

@@ -249,6 +249,18 @@ LOSSES = Group(
     ),
 )
 
+PASSES = Group(
+    "passes",
+    (
+        Part(
+            "dropped_backward",
+            excludes=("overlap_backward", "two_ranks"),
+            before_pass="sum(each.square().sum() for each in trained).backward()\nmodel.zero_grad()",
+        ),
+    ),
+    counts=(0, 0, 0, 0, 0, 1),
+)
+
 WEIGHTS = Group(
     "weights",
     (

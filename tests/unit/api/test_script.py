@@ -2,6 +2,7 @@
 
 import copy
 import math
+import pickle
 import subprocess
 import sys
 import warnings
@@ -111,6 +112,44 @@ def test_clipping_and_a_scaler_that_change_nothing_are_allowed(model, optimizer,
     assert torch.GradScaler("cpu").scale(torch.ones(())) > 1
 
 
+@pytest.mark.parametrize("owner", ["model", "optimizer"])
+def test_zero_grad_between_two_backward_passes_drops_only_the_first_of_that_batch(model, optimizer, owner):
+    def attacked(model, batch):
+        model(batch := batch.clone().requires_grad_()).square().mean().backward()
+        return batch.detach() + batch.grad.sign()
+
+    plain, loader = copy.deepcopy(model), DataLoader(DATA[:8], 2)
+    plain_optimizer = torch.optim.SGD(plain.parameters(), lr=0.001)
+    for batches in DATA[:8].view(2, 2, 2, 3):
+        inputs = torch.cat([attacked(plain, batch) for batch in batches])
+        plain_optimizer.zero_grad()
+        plain(inputs).square().mean().backward()
+        plain_optimizer.step()
+
+    with elastic_train.join(model, optimizer) as run:
+        for batch in run.batches(loader, accumulate=2):
+            inputs = attacked(model, batch)
+            {"model": model, "optimizer": optimizer}[owner].zero_grad()
+            (loss := model(inputs).square().mean()).backward()
+            run.step(loss)
+
+    torch.testing.assert_close(model.state_dict(), plain.state_dict())
+
+
+def test_a_model_that_is_copied_or_saved_whole_in_the_loop_keeps_nothing_of_the_run(model, optimizer):
+    with elastic_train.join(model, optimizer, steps=1) as run:
+        for batch in run.batches(DATA, 2):
+            (loss := model(batch).mean()).backward()
+            run.step(loss)
+            copies, pickled = [copy.deepcopy(model)], pickle.dumps(model)
+
+    assert b"elastic_train" not in pickled
+    for each in (*copies, pickle.loads(pickled)):
+        each(DATA).sum().backward()
+        each.zero_grad()
+        assert each.weight.grad is None
+
+
 class Stream(torch.utils.data.IterableDataset):
     def __iter__(self):
         return iter(DATA)
@@ -134,8 +173,8 @@ def clipping(run, model, clip=nn.utils.clip_grad_norm_, limit=1.0, weight=2):
 
 
 def ema_after_each_batch(run, model, _):
-    average = run.state["average"] = torch.optim.swa_utils.AveragedModel(model)
-    for batch in run.batches(DATA, 2):
+    average = run.state["average"] = torch.optim.swa_utils.AveragedModel(nn.Linear(3, 1))
+    for batch in run.batches(DATA, 2, accumulate=2):
         (loss := model(batch).mean()).backward()
         run.step(loss)
         average.update_parameters(model)
@@ -158,6 +197,12 @@ MISTAKES = {
         run,
         model,
         step=clipping(run, model, lambda *arguments: nn.utils.clip_grad_value_(*arguments)),  # noqa: PLW0108
+    ),
+    "remove its clip_grad_norm_": lambda run, model, _: train(
+        run, model, step=clipping(run, model, lambda *both: nn.utils.clip_grads_with_norm_(*both, torch.ones(())))
+    ),
+    "no zero_grad() between": lambda run, model, _: train(
+        run, model, step=lambda loss: (model.zero_grad(), run.step(loss))
     ),
     "uses a GradScaler": lambda run, model, _: train(run, model, step=lambda loss: torch.GradScaler("cpu").scale(loss)),
     "run.step(loss) was not called": lambda run, model, _: train(run, model, step=id),

@@ -127,6 +127,7 @@ def test_a_config_gives_each_phase_its_budget() -> None:
         Phase.SAVE: 504.0,
         Phase.DATA: 3605.0,
         Phase.IDLE: None,
+        Phase.SCRIPT: None,
     }
     assert (budgets.of_silence(Phase.STEP), budgets.of_silence(Phase.FIRST_STEP)) == (16.0, 64.0)
 

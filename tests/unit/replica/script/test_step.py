@@ -1,7 +1,6 @@
 """Several ``ScriptStep`` in one process play the replicas of a run."""
 
 import copy
-import sys
 from types import SimpleNamespace
 
 import pytest
@@ -342,6 +341,43 @@ def test_a_replica_that_was_left_out_of_its_step_follows_a_later_one_with_anothe
     assert not late.parts.problem
 
 
+def guard_of(replica, state):
+    parts, group = replica.parts, ReplicaGroup(1)
+    return OnceAStep(parts, ScriptState({}, parts.model.device, group, entries=state, shared=parts.live_objects), group)
+
+
+def test_an_average_s_update_after_a_batch_that_ends_no_step_is_taken_back_with_its_count():
+    model = nn.Linear(3, 2)
+    average, plain = (torch.optim.swa_utils.AveragedModel(model) for _ in range(2))
+    state = {"average": average, "model": model}
+    guard = guard_of(with_sgd(model, state=state), state)
+
+    for step in range(2, 6):
+        model.weight.data += 1
+        guard.watch(step)
+        average.update_parameters(model)
+        guard.settle(step)
+        model.weight.data += 1
+        for each in (average, plain):
+            each.update_parameters(model)
+
+    torch.testing.assert_close(average.state_dict(), plain.state_dict(), rtol=0, atol=0)
+
+
+def test_gradients_that_are_summed_in_place_outlast_a_leftover_zero_grad_and_refuse_a_later_one():
+    replica = with_sgd(nn.Linear(1, 1))
+    gradients = replica.parts.gradients
+    gradients.stay_in_place = True
+    replica.train(1, torch.ones(1, 1, 1), [0])
+    gradients.set_aside()
+    replica.parts.begin_pass(1, MicroBatch(1, 0))
+
+    assert not gradients.may_zero()
+    replica.backward(torch.ones(1))
+    with pytest.raises(ConfigError, match=r"zero_grad\(\) between backward"):
+        gradients.may_zero()
+
+
 class Noam:
     def __init__(self, optimizer):
         self.optimizer, self.count = optimizer, 0
@@ -374,11 +410,12 @@ def test_a_schedule_s_step_after_a_batch_that_ends_no_step_is_taken_back(kind):
     optimizer, plain = (torch.optim.SGD(model.parameters(), 0.1, 0.9) for _ in range(2))
     schedule, plain_schedule = SCHEDULES[kind](optimizer), SCHEDULES[kind](plain)
     replica = Replica(model, optimizer, state={"schedule": schedule})
-    guard = OnceAStep(replica.parts, replica.state.other)
+    guard = guard_of(replica, {"schedule": schedule})
 
     for step in range(1, 8):
         for has_stepped in (False, False, True):
-            guard.watch(step, sys._getframe(), has_stepped=has_stepped)
+            if not has_stepped:
+                guard.watch(step)
             schedule.step()
             guard.settle(step)
         plain_schedule.step()
