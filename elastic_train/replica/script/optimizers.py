@@ -242,7 +242,7 @@ class ScriptOptimizers:
 class _ZeroGrad:
     """Stands for ``zero_grad``, and passes on only the calls that do no harm."""
 
-    def __init__(self, owner: nn.Module | torch.optim.Optimizer, may_zero: Callable[[], bool]) -> None:
+    def __init__(self, owner: Any, may_zero: Callable[[], bool]) -> None:
         self._owner, self._original, self._may_zero = owner, owner.zero_grad, may_zero
 
     def __call__(self, *arguments: Any, **options: Any) -> None:
