@@ -17,6 +17,9 @@ from elastic_train.replica.script.state import ScriptState
 from elastic_train.replica.script.step import ScriptStep
 from elastic_train.tensors.hashes import sampled_hashes
 
+_FIRST_STEPS = 4
+"""They show what a script does. In the very first an EMA may equal its model, and the next may have a rate of 0."""
+
 
 class _Before(NamedTuple):
     """What the script had when ``run.step`` returned false."""
@@ -48,8 +51,7 @@ class OnceAStep:
     def watch(self, step: int) -> None:
         """Call it when ``run.step`` returns false."""
         parts = self._parts
-        # With accumulation, the first step shows what the script does.
-        hashes = sampled_hashes(self._averages()) if parts.passes == 1 or step == 1 else {}
+        hashes = sampled_hashes(self._averages()) if parts.passes == 1 or step <= _FIRST_STEPS else {}
         needs_copy = hashes and parts.passes == 1 and self._changes_averages is not False
         attributes = [dict(vars(each)) for each in self._schedules]
         self._before = _Before(
@@ -66,9 +68,9 @@ class OnceAStep:
         if before is None:
             return
         changed = "the learning rate" if self._undo_rates(before) else ""
-        if self._parts.passes == 1 or step == 1:
-            changed = self._undo_averages(before) or changed
-        if changed and step == 1 and self._parts.passes > 1:
+        if self._parts.passes == 1 or step <= _FIRST_STEPS:
+            changed = self._undo_averages(before, step) or changed
+        if changed and step <= _FIRST_STEPS and self._parts.passes > 1:
             raise ConfigError(
                 f"the script changes {changed} after each batch, and a step has {self._parts.passes}, or more while a "
                 "replica is missing: do that under `if run.step(loss):`"
@@ -87,13 +89,14 @@ class OnceAStep:
             vars(schedule).update(attributes)
         return has_changed
 
-    def _undo_averages(self, before: _Before) -> str:
+    def _undo_averages(self, before: _Before, step: int) -> str:
         """Return the path of one that had changed, if any. Its counts are undone too, with all of the state."""
         hashes = sampled_hashes(self._averages()).items() if before.hashes else ()
         changed = max(self._group.gather_texts(next((at for at, now in hashes if now != before.hashes.get(at)), "")))
         if changed and before.state is not None:
             self._state.load(before.state)
-        self._changes_averages = self._changes_averages or bool(changed)
+        if changed or step > _FIRST_STEPS:
+            self._changes_averages = self._changes_averages or bool(changed)
         return changed
 
 

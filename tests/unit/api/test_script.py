@@ -173,7 +173,7 @@ def clipping(run, model, clip=nn.utils.clip_grad_norm_, limit=1.0, weight=2):
 
 
 def ema_after_each_batch(run, model, _):
-    average = run.state["average"] = torch.optim.swa_utils.AveragedModel(nn.Linear(3, 1))
+    average = run.state["average"] = torch.optim.swa_utils.AveragedModel(model)
     for batch in run.batches(DATA, 2, accumulate=2):
         (loss := model(batch).mean()).backward()
         run.step(loss)
