@@ -6,7 +6,7 @@ import copy
 import math
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, closing, nullcontext, suppress
+from contextlib import AbstractContextManager, closing, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -335,8 +335,6 @@ class ScriptLoop:
                 self._after_pass()
                 self._pass, self._has_stepped = next(passes, None), False
                 if self._steps.end is not None:
-                    self._has_stepped = True
-                    self._note_epoch()
                     return
                 parts.begin_pass(self.step_number, self._pass.micro_batch if self._pass else None)
                 if self._data and trainer and (is_first or self.step_number % _RELEASE_STEPS == 0):
@@ -363,15 +361,7 @@ class ScriptLoop:
             yield batch
         except GeneratorExit:
             self._is_left = True
-            self._note_epoch()
             raise
-
-    def _note_epoch(self) -> None:
-        """A stream can tell it only while its reader lives, and the script may ask after its loop."""
-        if self._data is not None and self._has_stepped:
-            # It need not have a further epoch.
-            with suppress(ConfigError):
-                self._data.epoch_at(self._trained_places())
 
     def _take_pass(self, loss: torch.Tensor, weight: int) -> bool:
         """Return whether the script is to hear of a step."""

@@ -10,7 +10,7 @@ import inspect
 import operator
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from itertools import compress, islice
+from itertools import islice
 from typing import Any
 
 import numpy as np
@@ -125,7 +125,7 @@ def _content(value: Any) -> object:
 
 
 class _Entries:
-    """Equal if they are the same objects, or fill a cache's None. It keeps them, so that no other gets an address."""
+    """Equal if they are the same objects. It keeps them, so that no other gets the address of one."""
 
     __hash__ = object.__hash__
 
@@ -135,8 +135,7 @@ class _Entries:
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, _Entries) or len(other._all) != len(self._all):
             return False
-        replaced = compress(other._all, map(operator.is_not, self._all, other._all))
-        return all(earlier is None for earlier in replaced)
+        return all(map(operator.is_, self._all, other._all))
 
 
 @torch.no_grad()

@@ -116,7 +116,7 @@ class OwnData(ScriptData):
         self._furthest = 0
         """The last batch that the stream's reader was asked for."""
         self._stream_epoch = 0
-        """As that reader has last told it."""
+        """As that reader has last told it. The script may ask once the reader is gone."""
         self._is_closed = False
         self._committed = 0
         self._skipped: set[str] = set()

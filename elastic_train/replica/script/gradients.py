@@ -7,7 +7,7 @@ next pass. No tensor shows whether it is such memory, so the first gradients of 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import torch
 from torch import nn
@@ -26,22 +26,22 @@ class EarlierGradients:
         self._has_room: bool | None = None
         self._is_zeroed = False
         """Whether the script drops gradients in the middle of a pass, as between two backward passes."""
-        self._versions: list[int] | None = None
-        """During a pass: ``_present_versions`` at its beginning."""
+        self._versions: dict[int, int] | None = None
+        """During a pass: ``_versions_of`` all parameters at its beginning."""
         self._held: list[torch.Tensor | None] = []
         self._copies: dict[int, torch.Tensor] = {}
         """By the parameter's index: the gradients of this step that lie in memory of our own."""
 
     def begin_pass(self) -> None:
-        self._versions = self._present_versions() if self.stay_in_place else []
+        self._versions = _versions_of(self._parameters) if self.stay_in_place else {}
 
-    def may_zero(self) -> bool:
+    def may_zero(self, parameters: Iterable[torch.Tensor]) -> bool:
         """Return whether the script's ``zero_grad`` would drop only gradients of its running pass.
 
         Raises:
             ConfigError: those have been added to others, or are on their way to the peers.
         """
-        if self._versions is None or self._present_versions() == self._versions:
+        if self._versions is None or _versions_of(parameters).items() <= self._versions.items():
             return False
         if self.stay_in_place:
             raise ConfigError(
@@ -100,9 +100,10 @@ class EarlierGradients:
         """Free the copies, once the step has ended."""
         self._copies = {}
 
-    def _present_versions(self) -> list[int]:
-        """Return what changes with a backward pass."""
-        return [local(each.grad)._version for each in self._parameters if each.grad is not None]
+
+def _versions_of(parameters: Iterable[torch.Tensor]) -> dict[int, int]:
+    """Return what a backward pass changes."""
+    return {id(each): local(each.grad)._version for each in parameters if each.grad is not None}
 
 
 def _has_room_for_second(parameters: Sequence[nn.Parameter]) -> bool:

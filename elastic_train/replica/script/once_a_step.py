@@ -19,6 +19,7 @@ from elastic_train.tensors.hashes import sampled_hashes
 
 _FIRST_STEPS = 4
 """They show what a script does. In the very first an EMA may equal its model, and the next may have a rate of 0."""
+_SMALL_BYTES = 1 << 26
 
 
 class _Before(NamedTuple):
@@ -35,24 +36,25 @@ class _Before(NamedTuple):
 class OnceAStep:
     """Undoes what a script does to its rates, schedules and averages after a batch that has ended no step.
 
-    An *average*, such as an EMA, is a tensor of the state with the shape of a parameter. Others may be statistics of
-    the batches. All ranks of a replica call each method together.
+    An *average*, such as an EMA, is a tensor of the state with the shape of a weight matrix. Others may be statistics
+    of the batches. All ranks of a replica call each method together.
     """
 
     def __init__(self, parts: ScriptStep, state: ScriptState, group: ReplicaGroup) -> None:
         """``state`` has only the script's own objects."""
         self._parts, self._state, self._group = parts, state, group
         self._schedules = _with_inner(filter(_is_schedule, parts.schedules))
-        self._shapes = {each.shape for each in parts.model.parameters() if each.numel() > 1}
+        self._shapes = {each.shape for each in parts.model.parameters() if each.dim() > 1}
         self._changes_averages: bool | None = None
-        """None until it is known. Only if it may do so is the state copied, which takes seconds for a large one."""
+        """None until it is known. Only if it may do so is a large state copied, as that takes seconds."""
         self._before: _Before | None = None
 
     def watch(self, step: int) -> None:
         """Call it when ``run.step`` returns false."""
         parts = self._parts
-        hashes = sampled_hashes(self._averages()) if parts.passes == 1 or step <= _FIRST_STEPS else {}
-        needs_copy = hashes and parts.passes == 1 and self._changes_averages is not False
+        averages = self._averages() if parts.passes == 1 or step <= _FIRST_STEPS else {}
+        hashes, is_small = sampled_hashes(averages), sum(each.nbytes for each in averages.values()) <= _SMALL_BYTES
+        needs_copy = averages and parts.passes == 1 and (is_small or self._changes_averages is not False)
         attributes = [dict(vars(each)) for each in self._schedules]
         self._before = _Before(
             parts.optimizers.settings(), attributes, hashes, self._state.export() if needs_copy else None
@@ -101,8 +103,10 @@ class OnceAStep:
 
 
 def _is_schedule(value: Any) -> bool:
-    """A wrapper of an optimizer has the first two as well."""
-    return hasattr(value, "optimizer") and hasattr(value, "step") and not hasattr(value, "param_groups")
+    """A wrapper of an optimizer may have the first two as well, and so may a script's own trainer."""
+    if not (hasattr(value, "optimizer") and callable(getattr(value, "step", None))) or hasattr(value, "param_groups"):
+        return False
+    return hasattr(value, "__dict__") and not any(isinstance(each, torch.nn.Module) for each in vars(value).values())
 
 
 def _with_inner(schedules: Iterable[Any]) -> list[Any]:

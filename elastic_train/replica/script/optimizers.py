@@ -25,6 +25,7 @@ from elastic_train.tensors.shards import local
 _SCHEDULED = ("lr", "momentum", "weight_decay", "betas")
 """What a schedule may change in an optimizer that is not of torch. Its other numbers may be its state."""
 _HALF = 32
+_MayZero = Callable[[Iterable[torch.Tensor]], bool]
 
 
 class ScriptOptimizers:
@@ -80,7 +81,7 @@ class ScriptOptimizers:
         self._own_numbers = self._unscheduled()
 
     @contextmanager
-    def reserved(self, model: nn.Module, may_zero: Callable[[], bool]) -> Iterator[None]:
+    def reserved(self, model: nn.Module, may_zero: _MayZero) -> Iterator[None]:
         """Keep the script from stepping, and from dropping or scaling gradients that the step still needs."""
 
         def check_step(*_: object) -> None:
@@ -242,12 +243,15 @@ class ScriptOptimizers:
 class _ZeroGrad:
     """Stands for ``zero_grad``, and passes on only the calls that do no harm."""
 
-    def __init__(self, owner: Any, may_zero: Callable[[], bool]) -> None:
-        self._owner, self._original, self._may_zero = owner, owner.zero_grad, may_zero
+    def __init__(self, owner: Any, may_zero: _MayZero) -> None:
+        # accelerate looks at its signature.
+        self._owner, self.__wrapped__, self._may_zero = owner, owner.zero_grad, may_zero
 
     def __call__(self, *arguments: Any, **options: Any) -> None:
-        if self._may_zero():
-            self._original(*arguments, **options)
+        owner = self._owner
+        groups = [{"params": owner.parameters()}] if isinstance(owner, nn.Module) else owner.param_groups
+        if self._may_zero(parameter for group in groups for parameter in group["params"]):
+            self.__wrapped__(*arguments, **options)
 
     def __reduce__(self) -> tuple[Any, ...]:
         """A copy of the model, or one that is saved whole, gets torch's own."""

@@ -150,6 +150,31 @@ def test_a_model_that_is_copied_or_saved_whole_in_the_loop_keeps_nothing_of_the_
         assert each.weight.grad is None
 
 
+def test_a_script_s_own_trainer_and_its_statistics_may_change_with_each_batch(model, optimizer):
+    class Learner:
+        def __init__(self):
+            self.model, self.optimizer, self.batches = model, optimizer, 0
+
+        def step(self, batch):
+            (loss := self.model(batch).mean()).backward()
+            run.step(loss)
+            self.batches += 1
+            run.state["counts"] += 1
+
+        def state_dict(self):
+            return {"batches": self.batches}
+
+        def load_state_dict(self, state):
+            self.batches = state["batches"]
+
+    state = {"learner": (learner := Learner()), "counts": torch.zeros_like(model.bias)}
+    with elastic_train.join(model, optimizer, state=state, steps=3) as run:
+        for batch in run.batches(DATA, 2, accumulate=2):
+            learner.step(batch)
+
+    assert (learner.batches, state["counts"].item()) == (6, 6)
+
+
 class Stream(torch.utils.data.IterableDataset):
     def __iter__(self):
         return iter(DATA)

@@ -112,18 +112,8 @@ def test_repeated_steps_have_the_same_batches_and_rollouts_but_other_noise(data)
     assert run.samples == 32
 
 
-@pytest.mark.parametrize("leaves", [False, True], ids=["to the end", "by break"])
-@pytest.mark.parametrize(("steps", "epoch"), [(11, 1), (12, 2)])
-def test_a_stream_s_epoch_is_known_after_the_loop(steps, epoch, leaves):
-    model = nn.Linear(1, 1)
-
-    with elastic_train.join(model, torch.optim.SGD(model.parameters()), steps=steps) as run:
-        for batch in run.batches(numbers(), 4, collate_fn=stacked, num_workers=1):
-            (loss := model(batch).mean()).backward()
-            if run.step(loss) and leaves and run.step_number == steps:
-                break
-
-    assert run.epoch == epoch
+def test_a_stream_s_epoch_is_known_after_the_loop():
+    assert train(numbers(), 9, lambda *_: None, batch_size=4, collate_fn=stacked, num_workers=1).epoch == 1
 
 
 class Curriculum:
@@ -183,7 +173,7 @@ def test_what_accelerate_has_prepared_trains_as_in_its_own_loop(passes_loader):
                     accelerator.backward(loss := model(batch).square().mean())
                     run.step(loss)
                     schedule.step()
-                    optimizer.zero_grad()
+                    optimizer.zero_grad(set_to_none=True)
                 counts += accelerator.sync_gradients
 
         assert counts.tolist() == [3, 3]

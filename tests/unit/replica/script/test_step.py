@@ -372,10 +372,11 @@ def test_gradients_that_are_summed_in_place_outlast_a_leftover_zero_grad_and_ref
     gradients.set_aside()
     replica.parts.begin_pass(1, MicroBatch(1, 0))
 
-    assert not gradients.may_zero()
-    replica.backward(torch.ones(1))
+    assert not gradients.may_zero(replica.model.parameters())
+    replica.model.weight.sum().backward()
+    assert not gradients.may_zero([replica.model.bias])
     with pytest.raises(ConfigError, match=r"zero_grad\(\) between backward"):
-        gradients.may_zero()
+        gradients.may_zero(replica.model.parameters())
 
 
 class Noam:
