@@ -66,7 +66,9 @@ def test_kills_and_resizing_leave_the_weights_of_one_process(launch, tmp_path):
     losses = {event["inner_step"]: event["loss"] for event in named(run, "validated")}
     assert list(losses) == [0, 100, 200, 300]
     assert losses[300] < losses[0] / 2
-    assert {record["figures"]["rows"] for record in read_all(run.run_dir / "metrics.jsonl")} > {own_loop.BATCH}
+    # A joiner may log a step before it has had a batch.
+    trained = [record for record in read_all(run.run_dir / "metrics.jsonl") if record["tokens"]]
+    assert {record["figures"]["rows"] for record in trained} > {own_loop.BATCH}
     assert "trained on 2.4 k of 2.4 k samples (100 %)" in run.tail(40)
 
 
