@@ -53,7 +53,8 @@ class Services:
         from elastic_train.lighthouse.members import RegistryStart
 
         self.token = secrets.token_hex(16)
-        settings = LighthouseConfig(host=_HOST, quorum_tick_ms=_TICK_MS)
+        # No manager starts the replicas together here. Without this, one that starts late would have to heal.
+        settings = LighthouseConfig(host=_HOST, quorum_tick_ms=_TICK_MS, min_replicas=config.lighthouse.min_replicas)
         self._elastic = LighthouseServices(replace(config, lighthouse=settings), self.token, None)
         listening = self._elastic.start(Ports(lighthouse=0, registry=0), RegistryStart(), lambda request: None)
         self._stock = LighthouseServer(
