@@ -30,8 +30,11 @@ from elastic_train.replica.incarnation import TrainEnd
 from elastic_train.replica.script.data import OwnData, ScriptData, StepShape
 from elastic_train.replica.script.loader import ScriptLoader
 from elastic_train.replica.script.once_a_step import OnceAStep
+from elastic_train.replica.script.other_optimizers import OtherOptimizers
 from elastic_train.replica.script.state import ScriptState
 from elastic_train.replica.script.step import ScriptStep, run_evaluation
+from elastic_train.replica.script.variables import reached_from, script_variables
+from elastic_train.replica.script.weight_copies import WeightCopies
 from elastic_train.replica.steps import Pass, Steps
 
 if TYPE_CHECKING:
@@ -78,6 +81,8 @@ class ScriptLoop:
         self._parts: ScriptStep | None = None
         self._state: ScriptState | None = None
         self._once_a_step: OnceAStep | None = None
+        self._copies: WeightCopies | None = None
+        self._other_optimizers = OtherOptimizers()
         self._finished: FinishedStage | None = None
         """None unless the run has trained this stage before the process came to it."""
         self._trainer: ScriptTrainer | None = None
@@ -153,11 +158,12 @@ class ScriptLoop:
                 "run.step(loss) has no batch: call it once for each batch of run.batches, which gives a batch to "
                 "several steps with repeat=STEPS"
             )
-        with self._on_host():
+        with self._on_host(), self._other_optimizers.in_the_run():
             is_new = self._take_pass(loss, weight)
             assert self._once_a_step is not None
             if not (is_new or self._is_warming_up):
                 self._once_a_step.watch(self.step_number)
+        self._other_optimizers.follows_step = is_new
         tell_accelerate(ends_step=is_new)
         return is_new
 
@@ -258,8 +264,9 @@ class ScriptLoop:
             stand_ins=stand_ins,
             shared=parts.live_objects,
         )
-        self._state = state = state_with({"run": parts})
-        self._once_a_step = OnceAStep(parts, state_with({}), self._group)
+        self._copies = copies = self._find_copies(parts, state_with({}), given)
+        self._state = state = state_with({"run": parts}, copies=copies)
+        self._once_a_step = OnceAStep(parts, state_with({}, copies=copies), self._group)
         if thread is None:
             self._alone = LoopAlone(parts, self._group.rank)
             return parts
@@ -277,6 +284,16 @@ class ScriptLoop:
         if self._own_length not in (None, self._length):
             self._trainer.note(f"--training.steps {self._length} replaces the script's own {self._own_length} steps")
         return parts
+
+    def _find_copies(self, parts: ScriptStep, state: ScriptState, given: GivenData | None) -> WeightCopies:
+        """Look through the script's variables for what ``join`` has not got."""
+        known = [*self._model.modules(), *self._optimizers, *([] if given is None else [given.dataset, given.loader])]
+        in_state = [each.value for each in reached_from({"state": self.state}, known)]
+        objects = reached_from(script_variables(), [*known, *in_state])
+        if self._thread is not None:
+            self._other_optimizers = OtherOptimizers(objects, in_state)
+        carried = [*parts.live_objects().values(), *state.own_tensors().values()]
+        return WeightCopies(objects, parts.model, (t for t in carried if isinstance(t, torch.Tensor)), self._group)
 
     def _evaluate_as_the_script(self) -> float | torch.Tensor:
         assert self._evaluate is not None
@@ -315,7 +332,7 @@ class ScriptLoop:
         with closing(data), taking_over_accumulation():
             with self._on_host():
                 parts = self._begin(given, data)
-            with parts.optimizers.reserved(self._model, parts.gradients.may_zero):
+            with parts.optimizers.reserved(self._model, parts.gradients.may_zero), parts.gradients.watching():
                 yield from self._hand_out(parts) if self._finished is None else self._pass_through(parts)
         self._end()
 
@@ -358,7 +375,8 @@ class ScriptLoop:
     def _lend(self, batch: Any) -> Iterator[Any]:
         tell_accelerate(ends_step=True)
         try:
-            yield batch
+            with self._other_optimizers.in_the_script():
+                yield batch
         except GeneratorExit:
             self._is_left = True
             raise
@@ -419,11 +437,13 @@ class ScriptLoop:
         assert self._parts is not None
         assert self._state is not None
         assert self._once_a_step is not None
+        assert self._copies is not None
         self._once_a_step.settle(self.step_number)
+        self._copies.look()
         if not self._has_stepped:
             return
         self._parts.after_step()
-        if problem := self._state.find_problem() or self._parts.problem:
+        if problem := self._state.find_problem() or self._parts.problem or self._once_a_step.problem:
             if self._trainer is None:
                 raise ConfigError(problem)
             self._trainer.stop_for(problem)

@@ -34,11 +34,14 @@ class OtherState(Protocol):
     def tensors(self) -> dict[str, torch.Tensor]:
         """Return its live tensors by name. Names and shapes may change with each step."""
 
+    def sharded_tensors(self) -> dict[str, torch.Tensor]:
+        """Return all that a load may fill and that the ranks share out. A checkpoint does not say how."""
+
     def export(self) -> dict[str, torch.Tensor]:
         """Return host copies of this rank's parts of those."""
 
     def load(self, tensors: Mapping[str, torch.Tensor]) -> None:
-        """Load the result of either method.
+        """Load the result of ``tensors`` or ``export``.
 
         Raises:
             StateMismatch: it is of another script.

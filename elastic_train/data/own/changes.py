@@ -21,8 +21,7 @@ _MOST_OWNERS = 32
 _MOST_ENTRIES = 16
 """Of a longer list only so many are compared, and of an array the next number. This runs for each batch."""
 _ARRAY_ENTRIES = 256
-_WHOLE_BYTES, _WHOLE_ENTRIES = 1 << 27, 1 << 21
-"""Up to this size ``take_changed_entries`` compares all of an array or a list, in about 0.1 s."""
+_PIECE = 1 << 16
 _PLAIN = (bool, int, float, str, bytes, type(None), np.generic)
 _CONTAINERS = (list, tuple, dict, set, deque)
 
@@ -117,9 +116,13 @@ def _mark(value: Any, depth: int = 2) -> object:
 
 def _content(value: Any) -> object:
     """Return what changes with any entry of an array, and when one of a list or a dict is replaced."""
-    if isinstance(value, np.ndarray) and not isinstance(value, np.memmap) and value.nbytes <= _WHOLE_BYTES:
-        return xxhash.xxh3_64_intdigest(value.tobytes())
-    if isinstance(value, list | dict) and len(value) <= _WHOLE_ENTRIES:
+    if isinstance(value, np.ndarray) and not isinstance(value, np.memmap) and value.flags.writeable:
+        digest = xxhash.xxh3_64()
+        # In pieces, as the array may take most of the memory.
+        for piece in np.nditer(value, ["external_loop", "buffered", "refs_ok", "zerosize_ok"], buffersize=_PIECE):
+            digest.update(np.asarray(piece).tobytes())
+        return digest.intdigest()
+    if isinstance(value, list | dict):
         return _Entries(value.values() if isinstance(value, dict) else value)
     return None
 

@@ -248,7 +248,7 @@ def load_checkpoint(
         for name in momentum.keys() - with_momentum:
             local(momentum[name]).zero_()
         if state.other is not None:
-            entries[OTHER_STATE] = _allocate_for_script(checkpoint.path, state.optimizers, state.other.tensors())
+            entries[OTHER_STATE] = _allocate_for_script(checkpoint.path, state.optimizers, state.other)
         # The live tensors: reading fills them.
         entries[OPTIMIZER] = {k: v for k, v in state.optimizers.state_dict().items() if k.startswith(_MOMENTS)}
         from_groups = {} if state.other else _fit_moments(checkpoint.path, entries[OPTIMIZER], state)
@@ -283,7 +283,7 @@ def load_script(path: Location, model: nn.Module, optimizers: Any, other: OtherS
         ConfigError: the checkpoint is for another model or optimizer.
     """
     try:
-        entries = {**model_entries([model]), OTHER_STATE: _allocate_for_script(path, optimizers, other.tensors())}
+        entries = {**model_entries([model]), OTHER_STATE: _allocate_for_script(path, optimizers, other)}
         entries[OPTIMIZER] = optimizers.state_dict()
         fill(entries, tensor_reader(path))
         load_model_entries([model], entries)
@@ -311,9 +311,7 @@ def load_anchor(path: Location, model_parts: Sequence[nn.Module]) -> dict[str, t
     return anchor
 
 
-def _allocate_for_script(
-    path: Location, optimizers: Any, present: Mapping[str, torch.Tensor]
-) -> dict[str, torch.Tensor]:
+def _allocate_for_script(path: Location, optimizers: Any, other: OtherState) -> dict[str, torch.Tensor]:
     """Give a script's optimizers the moments that the checkpoint has, and return room for its other state.
 
     Neither need exist before the first step, so only the checkpoint tells their shapes.
@@ -328,7 +326,7 @@ def _allocate_for_script(
         }
 
     optimizers.allocate(stored(OPTIMIZER))
-    sharded = {name: tensor for name, tensor in present.items() if isinstance(tensor, DTensor)}
+    sharded = other.sharded_tensors()
     return {
         name: torch.empty_like(sharded[name]) if name in sharded else torch.empty_like(like, device="cpu")
         for name, like in stored(OTHER_STATE).items()

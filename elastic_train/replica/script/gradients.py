@@ -8,6 +8,10 @@ next pass. No tensor shows whether it is such memory, so the first gradients of 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import AbstractContextManager
+from functools import wraps
+from typing import Any
+from unittest.mock import patch
 
 import torch
 from torch import nn
@@ -24,13 +28,29 @@ class EarlierGradients:
         self.stay_in_place = False
         """Whether passes add to them directly. An exchange beside the backward pass needs that."""
         self._has_room: bool | None = None
-        self._is_zeroed = False
-        """Whether the script drops gradients in the middle of a pass, as between two backward passes."""
+        self._is_touched = False
+        """Whether the script drops or changes gradients in a pass, as between two backward passes."""
+        self._is_first_pass = True
+        self._norms: torch.Tensor | None = None
+        """As the last backward pass has left the gradients, if a change of the script's has to show."""
         self._versions: dict[int, int] | None = None
         """During a pass: ``_versions_of`` all parameters at its beginning."""
         self._held: list[torch.Tensor | None] = []
         self._copies: dict[int, torch.Tensor] = {}
         """By the parameter's index: the gradients of this step that lie in memory of our own."""
+
+    def watching(self) -> AbstractContextManager[object]:
+        """Within the block it learns what each backward pass leaves. A change through ``.data`` has no version."""
+
+        @wraps(backward := torch.autograd.backward)
+        def watched(*arguments: Any, **options: Any) -> None:
+            backward(*arguments, **options)
+            # Activation checkpointing may run backward passes within one.
+            is_inner = torch._C._current_graph_task_id() >= 0
+            if self._versions is not None and not is_inner and (self.stay_in_place or self._is_first_pass):
+                self._norms = _norms_of(self._parameters)
+
+        return patch.object(torch.autograd, "backward", torch.compiler.disable(watched))
 
     def begin_pass(self) -> None:
         self._versions = _versions_of(self._parameters) if self.stay_in_place else {}
@@ -48,7 +68,7 @@ class EarlierGradients:
                 "the script calls zero_grad() between backward() and run.step, while gradients are summed in place: "
                 "leave out diloco.overlap_backward, or use torch.autograd.grad for the other backward pass"
             )
-        self._is_zeroed = True
+        self._is_touched = True
         return True
 
     @torch.no_grad()
@@ -57,7 +77,7 @@ class EarlierGradients:
             return
         if self._has_room is None:
             self._has_room = _has_room_for_second(self._parameters)
-            self.stay_in_place |= not (self._has_room or self._is_zeroed)
+            self.stay_in_place |= not (self._has_room or self._is_touched)
         gradients = {index: each.grad for index, each in enumerate(self._parameters) if each.grad is not None}
         if new := {index: each for index, each in gradients.items() if each is not self._copies.get(index)}:
             # Unlike clones, that takes a few kernels for all.
@@ -73,15 +93,19 @@ class EarlierGradients:
             may_be_replaced: whether DDP may put views of its buckets in the place of the gradients.
 
         Raises:
-            ConfigError: the script has dropped gradients that had to stay in place.
+            ConfigError: the script has dropped or changed gradients that had to stay in place.
         """
         held, self._held, self._versions = self._held, [], None
         pairs = [(each, earlier) for each, earlier in zip(self._parameters, held, strict=False) if earlier is not None]
+        norms, self._norms, self._is_first_pass = self._norms, None, False
+        is_changed = norms is not None and not torch.equal(norms, _norms_of(self._parameters))
+        self._is_touched |= is_changed
         if self.stay_in_place:
-            if any(each.grad is None or not (may_be_replaced or each.grad is earlier) for each, earlier in pairs):
+            are_kept = (each.grad is not None and (may_be_replaced or each.grad is earlier) for each, earlier in pairs)
+            if is_changed or not all(are_kept):
                 raise ConfigError(
-                    "the script drops or replaces .grad, which has the earlier batches of the step too: remove those "
-                    "lines, and change gradients in a hook of optimizer.register_step_pre_hook"
+                    "the script changes .grad after backward(), where the gradients of a step are summed in place: "
+                    "scale the loss instead, or change them in a hook of optimizer.register_step_pre_hook"
                 )
             return
         if used := [(earlier, each.grad) for each, earlier in pairs if each.grad is not None]:
@@ -91,7 +115,7 @@ class EarlierGradients:
 
     def drop(self) -> None:
         """Drop all gradients."""
-        self._held, self._versions = [], None
+        self._held, self._versions, self._norms = [], None, None
         self.forget()
         for parameter in self._parameters:
             parameter.grad = None
@@ -104,6 +128,13 @@ class EarlierGradients:
 def _versions_of(parameters: Iterable[torch.Tensor]) -> dict[int, int]:
     """Return what a backward pass changes."""
     return {id(each): local(each.grad)._version for each in parameters if each.grad is not None}
+
+
+def _norms_of(parameters: Sequence[nn.Parameter]) -> torch.Tensor:
+    """Return them on the host, without NaN, so that they can be compared."""
+    gradients = [local(each.grad.detach()) for each in parameters if each.grad is not None and not each.grad.is_sparse]
+    norms = torch._foreach_norm(gradients) if gradients else []
+    return torch.stack([each.to(norms[0].device) for each in norms]).nan_to_num().cpu() if norms else torch.empty(0)
 
 
 def _has_room_for_second(parameters: Sequence[nn.Parameter]) -> bool:

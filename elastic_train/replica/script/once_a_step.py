@@ -15,11 +15,22 @@ from elastic_train.config import ConfigError
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.replica.script.state import ScriptState
 from elastic_train.replica.script.step import ScriptStep
-from elastic_train.tensors.hashes import sampled_hashes
+from elastic_train.replica.script.weight_copies import is_plain_float, matrix_shapes, some_numbers, spread
 
 _FIRST_STEPS = 4
 """They show what a script does. In the very first an EMA may equal its model, and the next may have a rate of 0."""
 _SMALL_BYTES = 1 << 26
+_REMEDY = "do that under `if run.step(loss):`"
+
+
+class _Mark(NamedTuple):
+    """What shows a change in an object of the state that has averages."""
+
+    averages: bytes
+    counts: tuple[str, bytes]
+    """Its plain values, and its tensors of one number. An EMA may count its calls, and move at every tenth."""
+    size: int
+    is_copy: bool
 
 
 class _Before(NamedTuple):
@@ -28,8 +39,8 @@ class _Before(NamedTuple):
     settings: list[float]
     attributes: list[dict[str, Any]]
     """Of each schedule."""
-    hashes: dict[str, int]
-    """Of the averages."""
+    marks: dict[str, _Mark] | None
+    """None: the averages are not watched after this batch."""
     state: dict[str, torch.Tensor] | None
 
 
@@ -44,21 +55,27 @@ class OnceAStep:
         """``state`` has only the script's own objects."""
         self._parts, self._state, self._group = parts, state, group
         self._schedules = _with_inner(filter(_is_schedule, parts.schedules))
-        self._shapes = {each.shape for each in parts.model.parameters() if each.dim() > 1}
+        self._shapes = matrix_shapes(parts.model.parameters())
         self._changes_averages: bool | None = None
         """None until it is known. Only if it may do so is a large state copied, as that takes seconds."""
+        self._has_averages = True
+        self._watched_step = 0
         self._before: _Before | None = None
+        self.problem = ""
+        """Why the run cannot go on: the script has made a change that cannot be undone."""
 
     def watch(self, step: int) -> None:
         """Call it when ``run.step`` returns false."""
-        parts = self._parts
-        averages = self._averages() if parts.passes == 1 or step <= _FIRST_STEPS else {}
-        hashes, is_small = sampled_hashes(averages), sum(each.nbytes for each in averages.values()) <= _SMALL_BYTES
-        needs_copy = averages and parts.passes == 1 and (is_small or self._changes_averages is not False)
+        parts, marks, state = self._parts, None, None
+        # With accumulation most batches end no step, and a look waits for the device.
+        if parts.passes == 1 or step <= _FIRST_STEPS or (self._has_averages and step != self._watched_step):
+            marks, self._watched_step = self._marks(), step
+            size = max(self._group.gather_int(sum(mark.size + 1 for mark in marks.values())))
+            self._has_averages = size > 0
+            if size and parts.passes == 1 and (size <= _SMALL_BYTES or self._changes_averages is not False):
+                state = self._state.export()
         attributes = [dict(vars(each)) for each in self._schedules]
-        self._before = _Before(
-            parts.optimizers.settings(), attributes, hashes, self._state.export() if needs_copy else None
-        )
+        self._before = _Before(parts.optimizers.settings(), attributes, marks, state)
 
     def settle(self, step: int) -> None:
         """Call it when the script asks for its next batch.
@@ -69,18 +86,25 @@ class OnceAStep:
         before, self._before = self._before, None
         if before is None:
             return
-        changed = "the learning rate" if self._undo_rates(before) else ""
-        if self._parts.passes == 1 or step <= _FIRST_STEPS:
-            changed = self._undo_averages(before, step) or changed
-        if changed and step <= _FIRST_STEPS and self._parts.passes > 1:
+        has_changed_rates = self._undo_rates(before)
+        average = "" if before.marks is None else self._undo_averages(before.marks, before.state, step)
+        if (average or has_changed_rates) and step <= _FIRST_STEPS and self._parts.passes > 1:
             raise ConfigError(
-                f"the script changes {changed} after each batch, and a step has {self._parts.passes}, or more while a "
-                "replica is missing: do that under `if run.step(loss):`"
+                f"the script changes {average or 'the learning rate'} after each batch, and a step has "
+                f"{self._parts.passes}, or more while a replica is missing: {_REMEDY}"
             )
+        if average:
+            self.problem = f"the script has changed {average} after a batch that did not end step {step}: {_REMEDY}"
 
-    def _averages(self) -> dict[str, torch.Tensor]:
-        tensors = self._state.own_tensors().items()
-        return {path: each for path, each in tensors if each.is_floating_point() and each.shape in self._shapes}
+    def _marks(self) -> dict[str, _Mark]:
+        marks = {}
+        for name, entry in self._state.entries().items():
+            tensors = list(entry.tensors.values())
+            if averages := [each for each in tensors if each.shape in self._shapes and is_plain_float(each)]:
+                numbers = spread([each for each in tensors if each.numel() == 1 and not each.is_complex()])
+                counts, size = (entry.plain, some_numbers(numbers)), sum(each.nbytes for each in tensors)
+                marks[name] = _Mark(some_numbers(spread(averages)), counts, size, entry.is_copy)
+        return marks
 
     def _undo_rates(self, before: _Before) -> bool:
         """Return whether anything had changed."""
@@ -91,15 +115,21 @@ class OnceAStep:
             vars(schedule).update(attributes)
         return has_changed
 
-    def _undo_averages(self, before: _Before, step: int) -> str:
-        """Return the path of one that had changed, if any. Its counts are undone too, with all of the state."""
-        hashes = sampled_hashes(self._averages()).items() if before.hashes else ()
-        changed = max(self._group.gather_texts(next((at for at, now in hashes if now != before.hashes.get(at)), "")))
-        if changed and before.state is not None:
-            self._state.load(before.state)
-        if changed or step > _FIRST_STEPS:
-            self._changes_averages = self._changes_averages or bool(changed)
-        return changed
+    def _undo_averages(self, marks: dict[str, _Mark], state: dict[str, torch.Tensor] | None, step: int) -> str:
+        """Load the earlier ``state`` if they have changed. Without one, return the name of the object that has them."""
+        now = self._marks() if marks else {}
+        has_changed = self._group.any(now != marks)
+        if has_changed or step > _FIRST_STEPS:
+            self._changes_averages = self._changes_averages or has_changed
+        if not has_changed:
+            return ""
+        if state is not None:
+            self._state.load(state)
+            return ""
+        moved = (name for name, mark in marks.items() if name in now and mark.averages != now[name].averages)
+        # A copy that is not in the state and changes only now and then may well be one to draw samples from.
+        moved = (name for name in moved if step <= _FIRST_STEPS or not marks[name].is_copy)
+        return max(self._group.gather_texts(next(moved, "")))
 
 
 def _is_schedule(value: Any) -> bool:

@@ -10,13 +10,14 @@ import json
 import math
 from collections.abc import Callable, Mapping
 from types import MappingProxyType
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch.distributed.tensor import DTensor
 
 from elastic_train import runtime
 from elastic_train.config import ConfigError
+from elastic_train.data import read_monitor
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.replica.script.state_encoding import (
     MISSING,
@@ -27,6 +28,7 @@ from elastic_train.replica.script.state_encoding import (
     flat_copy,
     has_state_dict,
 )
+from elastic_train.replica.script.weight_copies import WeightCopies
 from elastic_train.tensors.hashes import hash_tensors
 from elastic_train.tensors.shards import StateMismatch, local
 
@@ -34,8 +36,19 @@ _JSON = "json"
 _LEAST_JSON_BYTES = 1 << 10
 _ENTRIES = "<entries>"
 """In the JSON: the names that the state began with, and the keys that ``entries`` has now."""
+_COPY = "variable "
+"""Begins the name of one of the ``WeightCopies``."""
 _TIME_PER_CHECK = 200
 """The training between two searches for problems takes this many times as long as a search."""
+
+
+class Entry(NamedTuple):
+    """One object of a state."""
+
+    plain: str
+    """All but its tensors."""
+    tensors: dict[str, torch.Tensor]
+    is_copy: bool
 
 
 class ScriptState:
@@ -50,6 +63,7 @@ class ScriptState:
         entries: dict[Any, Any] | None = None,
         stand_ins: Mapping[str, Any] = MappingProxyType({}),
         shared: Callable[[], Mapping[str, Any]] = dict,
+        copies: WeightCopies | None = None,
     ) -> None:
         """
         Args:
@@ -59,6 +73,7 @@ class ScriptState:
             entries: the script's own dict of further objects, which it may change in its loop.
             stand_ins: for some keys of that, the object to carry instead, such as an empty dict.
             shared: returns the tensors and optimizers that the run carries itself, by name.
+            copies: each is carried once it has changed, here or in the state that is loaded.
 
         Raises:
             ConfigError: an object is or has something that cannot be carried.
@@ -68,6 +83,7 @@ class ScriptState:
         self._device = device
         self._shared = shared
         self._group = group
+        self._copies = copies
         self._first_names = list(self._named())
         for name, value in self._named().items():
             if not can_be_filled(value):
@@ -78,6 +94,7 @@ class ScriptState:
         self._beginning = FirstValues()
         if problems := self._encode()[1].problems:
             raise ConfigError(problems[0])
+        self._encode(with_unchanged=True)
         self._beginning.is_complete = True
         self._checked_at = runtime.monotonic()
         self._check_every = self._steps_to_check = 1
@@ -92,6 +109,10 @@ class ScriptState:
         first = set(self._group.broadcast(self._sized_as_first(list(hashes.values()))).wait())
         differing = {name for name in whole if hashes[name] not in first}
         return {_of_rank(rank, name) if name in differing else name: tensor for name, tensor in tensors.items()}
+
+    def sharded_tensors(self) -> dict[str, torch.Tensor]:
+        tensors = self._encode(with_unchanged=True)[1].tensors
+        return {name: tensor for name, tensor in tensors.items() if isinstance(tensor, DTensor)}
 
     def own_tensors(self) -> dict[str, torch.Tensor]:
         """Return this rank's live tensors by their paths, and the JSON."""
@@ -121,9 +142,18 @@ class ScriptState:
         self._check_every = self._steps_to_check = every
         return problem
 
-    def plain_values(self) -> bytes:
-        """Return all but the tensors, to compare it."""
-        return json.dumps(self._encode()[0]).encode()
+    def entries(self) -> dict[str, Entry]:
+        """Return its objects by name, to compare them."""
+        content, encoder = self._encode()
+
+        def tensors_of(name: str) -> dict[str, torch.Tensor]:
+            return {at: each for at, each in encoder.tensors.items() if at == name or at.startswith(f"{name}[")}
+
+        return {name: Entry(json.dumps(content[name]), tensors_of(name), name.startswith(_COPY)) for name in content}
+
+    def plain_values(self) -> list[str]:
+        """Return all but the tensors, of what the script itself has put into its state."""
+        return [entry.plain for entry in self.entries().values() if not entry.is_copy]
 
     def export(self) -> dict[str, torch.Tensor]:
         # As bytes, because a snapshot with an infinite number counts as damaged.
@@ -154,17 +184,31 @@ class ScriptState:
         self._entries.update({key: value for key, value in loaded.items() if value is not MISSING})
         for name, own in self._objects.items():
             load(name, own)
+        for name in (each for each in content if each.startswith(_COPY)):
+            variable = name.removeprefix(_COPY)
+            if self._copies is not None and variable in self._copies.objects:
+                self._copies.take_in(variable)
+                load(name, self._copies.objects[variable])
+            else:
+                text = f"warning: the run has carried the script's `{variable}`, which is not there before the loop"
+                read_monitor.current().note(text)
 
     def _named(self) -> dict[str, Any]:
         entries = {_entry_name(key): self._stand_ins.get(key, value) for key, value in self._entries.items()}
         return entries | dict(self._objects)
 
-    def _encode(self) -> tuple[dict[str, Any], ValueEncoder]:
+    def _encode(self, *, with_unchanged: bool = False) -> tuple[dict[str, Any], ValueEncoder]:
         encoder = ValueEncoder(self._beginning, self._shared())
         content = {name: encoder.encode(value, name) for name, value in self._named().items()}
         keys = [key for key in self._entries if isinstance(key, str | int)]
         if len(keys) < len(self._entries):
             encoder.problems.append("a key of the state is no string: give each entry a name")
+        problems = len(encoder.problems)
+        if self._copies is not None:
+            for name, value in (self._copies.objects if with_unchanged else self._copies.changed).items():
+                content[_COPY + name] = encoder.encode(value, _COPY + name)
+        # The script has not asked for a copy to be carried, so what else that holds must not end the run.
+        del encoder.problems[problems:]
         return {**content, _ENTRIES: [self._first_names, keys]}, encoder
 
     def _sized_as_first(self, values: list[int]) -> list[int]:

@@ -48,6 +48,29 @@ AVERAGES = Group(
             """,
         ),
         Part(
+            "ema_outside_state",
+            excludes=("fsdp",),
+            built="swa = held['swa'] = optim.swa_utils.AveragedModel(model)",
+            after_step="if step > 5:\n    swa.update_parameters(model)",
+        ),
+        Part(
+            "own_ema_outside_state",
+            top="""
+                class Average:
+                    def __init__(self, model):
+                        self.updates = 0
+                        self.shadows = {name: each.detach().clone() for name, each in model.named_parameters()}
+
+                    def update(self, model):
+                        self.updates += 1
+                        weights, share = dict(model.named_parameters()), 2 / (2 + self.updates)
+                        self.shadows = {at: self.shadows[at].lerp(weights[at].detach(), share) for at in weights}
+            """,
+            built="average = Average(model)",
+            after_step="average.update(model)",
+            facts="held['average'] = vars(average)",
+        ),
+        Part(
             "ema_teacher",
             excludes=("fsdp",),
             built="teacher = held['teacher'] = state['teacher'] = copy.deepcopy(model.first).requires_grad_(False)",

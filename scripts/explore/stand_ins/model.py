@@ -192,6 +192,9 @@ class _ScriptState:
     def tensors(self) -> dict[str, torch.Tensor]:
         return {"heard": self.heard}
 
+    def sharded_tensors(self) -> dict[str, torch.Tensor]:
+        return {}
+
     def export(self) -> dict[str, torch.Tensor]:
         return {"heard": self.heard.clone()}
 

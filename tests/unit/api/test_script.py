@@ -215,7 +215,7 @@ def schedule_after_each_batch(run, model, optimizer):
 
 
 MISTAKES = {
-    "changes state['average']['module.weight'] after each batch": ema_after_each_batch,
+    "changes state['average'] after each batch": ema_after_each_batch,
     "changes the learning rate after each batch, and a step has 2": schedule_after_each_batch,
     "join(..., clip=NORM)": lambda run, model, _: train(run, model, step=clipping(run, model)),
     "register_step_pre_hook": lambda run, model, _: train(

@@ -216,7 +216,7 @@ def test_a_script_that_drops_and_scales_gradients_meets_only_those_of_its_batch(
 
     assert before - model.weight.item() == pytest.approx(2.0)
     replica.parts.gradients.stay_in_place = True
-    with pytest.raises(ConfigError, match=r"drops or replaces \.grad"):
+    with pytest.raises(ConfigError, match=r"changes \.grad after backward"):
         make_step(2, torch.ones(2, 1, 1), {replica: [0, 1]})
 
 
