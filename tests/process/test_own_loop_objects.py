@@ -99,6 +99,68 @@ def test_a_rate_from_a_count_of_batches_ends_the_run_with_a_checkpoint_once_it_m
     assert 5 <= named(run, "checkpoint_saved")[-1]["inner_step"] < 10
 
 
+FORGETS_ITS_AVERAGE = """
+    import copy, sys, torch, elastic_train
+    from torch.distributed.fsdp import fully_shard
+
+    def main():
+        torch.distributed.init_process_group("gloo")
+        # Its single row leaves the second rank an empty shard.
+        model = torch.nn.Linear(2, 1, bias=False, dtype=torch.float64)
+        torch.nn.init.zeros_(model.weight)
+        total = fully_shard(copy.deepcopy(model).requires_grad_(False))
+        fully_shard(model)
+        with elastic_train.join(model, torch.optim.SGD(model.parameters(), 1.0)) as run:
+            for batch in run.batches(torch.ones(50, 2, dtype=torch.float64), 1):
+                (loss := -model(batch).mean()).backward()
+                if run.step(loss):
+                    total.weight += model.weight.detach()
+        torch.save(total.weight.full_tensor(), sys.argv[1] + str(torch.distributed.get_rank()))
+
+    main()
+"""
+
+
+@pytest.mark.slow
+def test_a_sharded_average_that_is_not_in_the_state_outlasts_a_kill_and_a_resume(launch, tmp_path):
+    (script := tmp_path / "train.py").write_text(textwrap.dedent(FORGETS_ITS_AVERAGE))
+
+    def start(settings, **options):
+        layout = {"training.steps": STEPS, "orchestrator.replicas": 2, "orchestrator.procs_per_replica": 2}
+        return launch(str(script), *as_flags(layout | settings), arguments=(str(tmp_path / "total"),), **options)
+
+    first = start({"debug.min_step_s": 0.3, "faults.at": '["0.0@5:kill"]'})
+    first.wait_for_event("joined", END_S)
+    first.process.send_signal(signal.SIGTERM)
+    assert first.wait(END_S) == 130, first.tail()
+    resumed = start({"resume": first.run_dir, "faults.at": "[]", "debug.min_step_s": 0}, name="resumed")
+    assert resumed.wait(END_S) == 0, resumed.tail()
+
+    assert torch.load(tmp_path / "total0").tolist() == [[pytest.approx(sum(range(STEPS + 1)))] * 2]
+    assert any("changes `total`" in event["text"] for event in named(first, "note"))
+
+
+TRAINS_A_CRITIC = """
+    import torch, elastic_train
+    model, critic = torch.nn.Linear(1, 1), torch.nn.Linear(1, 1)
+    critic_optimizer = torch.optim.SGD(critic.parameters(), 0.1)
+    with elastic_train.join(model, torch.optim.SGD(model.parameters(), 0.1)) as run:
+        for batch in run.batches(torch.ones(50, 1), 2):
+            (loss := critic(model(batch)).sum()).backward()
+            if run.step(loss):
+                critic_optimizer.step()
+"""
+
+
+@pytest.mark.slow
+def test_an_optimizer_that_join_has_not_got_is_refused_by_its_name(launch, tmp_path):
+    (script := tmp_path / "train.py").write_text(textwrap.dedent(TRAINS_A_CRITIC))
+    run = launch(str(script), *as_flags({"orchestrator.replicas": 2}))
+
+    assert run.wait(END_S) == 2, run.tail()
+    assert "steps `critic_optimizer`" in run.tail()
+
+
 BUFFERS_OF_EACH_RANK = """
     import torch, elastic_train
     torch.distributed.init_process_group("gloo")

@@ -4,6 +4,7 @@ import errno
 import random
 import sys
 from contextlib import closing
+from types import SimpleNamespace
 
 import datasets
 import numpy as np
@@ -15,6 +16,7 @@ from torch.utils.data import DataLoader, IterableDataset, Subset
 
 from elastic_train.config import ConfigError
 from elastic_train.data import read_monitor
+from elastic_train.data.own.changes import Attributes
 from elastic_train.data.own.digest import digest_of
 from elastic_train.data.own.given import GivenData
 from elastic_train.diloco.replica_group import ReplicaGroup
@@ -296,6 +298,21 @@ def test_a_single_changed_entry_reaches_a_joiner_and_the_next_epoch_s_workers_bu
 
         assert joiner.read((2,)) == with_workers.read((2,)) == [9]
         assert donor.state_dict()["data"]["changes"].keys() == {"dataset.labels"}
+
+
+@pytest.mark.parametrize(
+    "make",
+    [lambda: [0] * 3_000_000, lambda: np.zeros(20_000_000), lambda: np.zeros((1000, 600))[:, ::2]],
+    ids=["list", "array", "strided"],
+)
+def test_it_is_found_at_any_size(make):
+    dataset = SimpleNamespace(labels=make())
+    attributes = Attributes({"dataset": dataset})
+    assert not attributes.take_changed_entries()
+
+    dataset.labels[777] = 9
+
+    assert attributes.take_changed_entries().keys() == {"dataset.labels"}
 
 
 def test_a_sampler_is_run_again_for_a_replica_whose_share_lags_behind():

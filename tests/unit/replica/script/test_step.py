@@ -1,18 +1,22 @@
 """Several ``ScriptStep`` in one process play the replicas of a run."""
 
 import copy
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
 import torch
 from torch import nn
 from torch.optim import lr_scheduler as rates
+from torch.utils.checkpoint import checkpoint
 
 from elastic_train.config import ConfigError
 from elastic_train.diloco.gradients.model_state import WHOLE, ModelState
 from elastic_train.diloco.gradients.shares import MicroBatch
 from elastic_train.diloco.model_tensors import frozen_parameters
 from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.replica.script import gradients as gradients_module
+from elastic_train.replica.script import once_a_step
 from elastic_train.replica.script.once_a_step import OnceAStep
 from elastic_train.replica.script.state import ScriptState
 from elastic_train.replica.script.step import ScriptStep
@@ -362,6 +366,91 @@ def test_an_average_s_update_after_a_batch_that_ends_no_step_is_taken_back_with_
             each.update_parameters(model)
 
     torch.testing.assert_close(average.state_dict(), plain.state_dict(), rtol=0, atol=0)
+
+
+class EveryThirdCall(nn.Module):
+    """As ema-pytorch."""
+
+    def __init__(self, model):
+        super().__init__()
+        self.register_buffer("calls", torch.tensor(0))
+        self.register_buffer("mean", model.weight.detach().clone())
+
+    def update(self, model):
+        self.calls += 1
+        if self.calls % 3 == 0:
+            self.mean.lerp_(model.weight.detach(), 0.5)
+
+
+@pytest.mark.parametrize("small_bytes", [0, 1 << 20], ids=["large", "small"])
+def test_so_is_a_call_that_an_average_only_counts(monkeypatch, small_bytes):
+    monkeypatch.setattr(once_a_step, "_SMALL_BYTES", small_bytes)
+    model = nn.Linear(3, 2)
+    average, plain = EveryThirdCall(model), EveryThirdCall(model)
+    guard = guard_of(with_sgd(model, state={"average": average}), {"average": average})
+
+    for step in range(5, 15):
+        guard.watch(step)
+        average.update(model)
+        guard.settle(step)
+        model.weight.data += 1
+        for each in (average, plain):
+            each.update(model)
+
+    torch.testing.assert_close(average.state_dict(), plain.state_dict(), rtol=0, atol=0)
+    assert not guard.problem
+
+
+@pytest.mark.parametrize("passes", [1, 2], ids=["large", "accumulated"])
+def test_a_rare_update_that_cannot_be_taken_back_ends_the_run(monkeypatch, passes):
+    monkeypatch.setattr(once_a_step, "_SMALL_BYTES", 0)
+    model = nn.Linear(3, 2)
+    state = {"average": torch.zeros_like(model.weight)}
+    guard = guard_of(Replica(model, torch.optim.SGD(model.parameters()), passes, state), state)
+
+    for step in range(1, 11):
+        assert not guard.problem
+        guard.watch(step)
+        state["average"] += step == 10
+        guard.settle(step)
+
+    assert "changed state['average'] after a batch that did not end step 10" in guard.problem
+
+
+@pytest.mark.parametrize("is_overlapped", [False, True], ids=["short of memory", "overlapped"])
+def test_gradients_that_a_script_scales_are_never_summed_in_place(monkeypatch, is_overlapped):
+    class Scaling(Replica):
+        def backward(self, batch):
+            loss = super().backward(batch)
+            self.model.weight.grad.data.mul_(0.5)
+            return loss
+
+    monkeypatch.setattr(gradients_module, "_has_room_for_second", lambda _: False)
+    model = nn.Linear(1, 1, bias=False)
+    replica, before = Scaling(model, torch.optim.SGD(model.parameters(), 1.0)), model.weight.item()
+    replica.parts.gradients.stay_in_place = is_overlapped
+    outcome = pytest.raises(ConfigError, match=r"changes \.grad after backward") if is_overlapped else nullcontext()
+
+    with replica.parts.gradients.watching(), outcome:
+        make_step(1, torch.tensor([[[2.0]], [[6.0]]]), {replica: [0, 1]})
+
+    assert before - model.weight.item() == pytest.approx(0.0 if is_overlapped else 2.0)
+
+
+def test_gradients_that_are_not_finite_or_come_from_an_inner_backward_pass_count_as_unchanged():
+    class Checkpointed(Replica):
+        def backward(self, batch):
+            (loss := checkpoint(self.model, batch.requires_grad_(), use_reentrant=True).sum()).backward()
+            return loss
+
+    model = nn.Linear(1, 1)
+    replica = Checkpointed(model, torch.optim.SGD(model.parameters()))
+    replica.parts.gradients.stay_in_place = True
+
+    with replica.parts.gradients.watching():
+        replica.train(1, [[torch.ones(1), torch.tensor([torch.nan])]], [0])
+
+    assert model.bias.grad.item() == 2
 
 
 def test_gradients_that_are_summed_in_place_outlast_a_leftover_zero_grad_and_refuse_a_later_one():

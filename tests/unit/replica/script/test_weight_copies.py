@@ -1,0 +1,149 @@
+"""What a script changes in its loop and has left out of its state. A second call of a script plays its restart."""
+
+import copy
+import weakref
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch import nn
+from torch.optim.swa_utils import AveragedModel
+
+import elastic_train
+from elastic_train.config import ConfigError
+from elastic_train.replica.script.other_optimizers import OtherOptimizers
+from elastic_train.replica.script.variables import reached_from
+
+
+class Counting:
+    """As the EMAs of diffusers and YOLO: with a count, without a ``state_dict``, and with new tensors each time."""
+
+    def __init__(self, model):
+        self.updates, self.shadows = 0, [each.detach().clone() for each in model.parameters()]
+
+    def update(self, model):
+        self.updates += 1
+        pairs = zip(self.shadows, model.parameters(), strict=True)
+        self.shadows = [shadow.lerp(weight.detach(), 1 / (1 + self.updates)) for shadow, weight in pairs]
+
+
+def lerp(means, model):
+    for mean, weight in zip(means, model.parameters(), strict=False):
+        mean.data.lerp_(weight.detach(), 0.5)
+
+
+COPIES = {
+    "module": (copy.deepcopy, lambda own, model: lerp(own.parameters(), model), lambda own: own.state_dict()),
+    "averaged model": (AveragedModel, AveragedModel.update_parameters, AveragedModel.state_dict),
+    "own class": (Counting, Counting.update, vars),
+    "dict": (lambda model: copy.deepcopy(model.state_dict()), lambda own, model: lerp(own.values(), model), dict),
+    "tensor": (lambda model: torch.zeros_like(model.weight), lambda own, model: lerp([own], model), torch.clone),
+    "in a callback": (
+        lambda model: SimpleNamespace(callbacks=[{"ema": Counting(model)}]),
+        lambda own, model: own.callbacks[0]["ema"].update(model),
+        lambda own: vars(own.callbacks[0]["ema"]),
+    ),
+}
+
+
+def script(make, after_step, steps=6, stored=None, state=lambda _: {}):
+    """Return the object, and the state that a peer would get."""
+    torch.manual_seed(0)
+    model = nn.Linear(3, 2)
+    own = make(model)
+    with elastic_train.join(model, torch.optim.SGD(model.parameters(), 0.1), state=state(own), steps=steps) as run:
+        for batch in run.batches(torch.arange(30.0).view(10, 3), 2):
+            (loss := model(batch).sin().mean()).backward()
+            if run.step(loss):
+                after_step(own, model, run.step_number)
+    if stored is not None:
+        run._loop._state.load(stored)
+    return own, run._loop._state.export()
+
+
+def carried(stored):
+    return [name for name in stored if name.startswith("variable")]
+
+
+@pytest.mark.parametrize("first_step", [1, 6])
+@pytest.mark.parametrize("kind", COPIES)
+def test_a_restart_gets_a_copy_that_has_changed(kind, first_step):
+    make, update, content = COPIES[kind]
+    own, stored = script(make, lambda own, model, step: step >= first_step and update(own, model))
+
+    restarted, passed_on = script(make, lambda *_: None, steps=1, stored=stored)
+
+    torch.testing.assert_close(content(restarted), content(own), rtol=0, atol=0)
+    assert carried(passed_on) == carried(stored) != []
+
+
+@pytest.mark.parametrize(
+    ("make", "after_step"),
+    [
+        (copy.deepcopy, lambda own, *_: own(torch.ones(3))),
+        (copy.deepcopy, lambda own, *_: own.double()),
+        (nn.Module.state_dict, lambda *_: None),
+        (lambda model: nn.Sequential(model, nn.ReLU()), lambda *_: None),
+        (lambda model: [model.weight.detach().T.T], lambda *_: None),
+        (lambda model: torch.zeros_like(model.bias), lambda own, *_: own.add_(1)),
+        (lambda model: [torch.zeros(2, 3)], lambda own, *_: None),
+    ],
+    ids=["reference", "cast", "state_dict", "wrapper", "view", "statistic", "constant"],
+)
+def test_what_does_not_change_or_is_the_model_itself_does_not_travel(make, after_step):
+    assert carried(script(make, after_step)[1]) == []
+
+
+@pytest.mark.parametrize("entry", [lambda own: own, nn.Module.state_dict], ids=["module", "state_dict"])
+def test_a_copy_in_the_state_travels_once(entry):
+    make, update, _ = COPIES["module"]
+
+    _, stored = script(make, lambda own, model, _: update(own, model), state=lambda own: {"ema": entry(own)})
+
+    assert carried(stored) == []
+
+
+def test_a_load_does_not_write_into_data_that_an_attribute_has_named():
+    def make(_):
+        data = torch.arange(60.0).view(10, 2, 3)
+        return SimpleNamespace(data=data, batch=data[0])
+
+    _, stored = script(make, lambda own, _, step: setattr(own, "batch", own.data[step]))
+    restarted, _ = script(make, lambda *_: None, steps=1, stored=stored)
+
+    assert torch.equal(restarted.data, make(None).data)
+
+
+def test_the_search_runs_no_code_of_the_script_s_objects_and_ends_in_any_graph():
+    class Lazy(dict):
+        def __getattribute__(self, name):
+            raise AssertionError(name)
+
+    class Node:
+        def __getattribute__(self, name):
+            raise AssertionError(name)
+
+    gone, node, target = weakref.proxy(nn.ReLU()), Node(), nn.ReLU()
+    node.again, node.entries = node, Lazy(target=target)
+
+    found = reached_from({"gone": gone, "node": node, "data": [[]] * 1_000_000}, [])
+
+    assert [each.path for each in found if each.value is target] == ["node.entries['target']"]
+
+
+@pytest.mark.parametrize(("is_in_state", "follows_step"), [(False, False), (False, True), (True, False), (True, True)])
+def test_another_optimizer_may_step_only_in_the_state_and_after_a_step(is_in_state, follows_step):
+    optimizer = torch.optim.SGD(nn.Linear(1, 1).parameters())
+    found = reached_from({"critic": SimpleNamespace(optimizer=optimizer)}, [])
+    others = OtherOptimizers([], [optimizer]) if is_in_state else OtherOptimizers(found)
+
+    with others.in_the_script():
+        with others.in_the_run():
+            optimizer.step()
+        others.follows_step = follows_step
+        if is_in_state and follows_step:
+            optimizer.step()
+        else:
+            with pytest.raises(ConfigError, match="of its state" if is_in_state else r"steps `critic\.optimizer`"):
+                optimizer.step()
+    optimizer.step()
