@@ -40,6 +40,13 @@ def test_keys_that_the_script_decides_are_refused():
     assert load(validation__freq="10").config.validation.enable
 
 
+def test_a_fault_beyond_training_steps_gets_no_note_as_a_script_may_have_further_stages():
+    late = {"training.steps": "100", "faults.at": '["0.0@150:kill"]'}
+
+    assert any("comes after the end of the run" in note for note in load_config(Path(os.devnull), late, {}).notes)
+    assert not load(**late).notes
+
+
 def test_the_keys_of_texts_are_in_force_once_the_config_names_some():
     config = load(training__dataset="stdlib", training__seq_len="64").config
 

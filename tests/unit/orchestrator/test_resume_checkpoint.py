@@ -1,6 +1,7 @@
 """What a run goes on from, and what it refuses to go on from."""
 
 import re
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -18,8 +19,9 @@ from elastic_train.config import (
 from elastic_train.orchestrator.resume import find_checkpoint, resume_notes
 from elastic_train.replica.checkpoint.completion import finish
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
-from elastic_train.replica.checkpoint.storage import training_identity
+from elastic_train.replica.checkpoint.storage import check, training_identity
 from elastic_train.replica.checkpoint.unfinished import staging_folder
+from elastic_train.replica.stage import mark_concluded
 
 
 def left_by_a_run(
@@ -98,6 +100,17 @@ def test_a_config_that_cannot_continue_from_the_checkpoint_is_refused(
 
     with pytest.raises(ConfigError, match=words):
         find_checkpoint(other, tmp_path)
+
+
+def test_a_script_goes_on_from_a_concluded_stage_that_was_longer_than_training_steps(tmp_path: Path) -> None:
+    script = replace(config(steps=30), job=replace(config().job, script=("train.py",)))
+    last = left_by_a_run(tmp_path, step=40, outer_step=2)
+    with pytest.raises(ConfigError, match=r"is of step 40 and training\.steps is 30"):
+        find_checkpoint(script, tmp_path)
+
+    mark_concluded(check(last))
+
+    assert find_checkpoint(script, tmp_path)[0].path == last
 
 
 def interval_notes(resuming: RunConfig, run_dir: Path) -> list[str]:

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import psutil
 import pytest
+import torch.distributed as dist
 
 from elastic_train.config.fault_spec import POINTS, FaultSpec
 from elastic_train.replica import fault_injection
@@ -115,6 +116,20 @@ def test_a_fault_raises_if_its_target_does_not_exist_yet(kind: str, message: str
         passages.plan.fire_due("step", 5)
 
     assert passages.announced == [f"1.2@5:{kind}"]
+
+
+@pytest.mark.parametrize("has_group", [False, True])
+def test_a_comms_fault_aborts_torch_s_process_group_only_if_there_is_one(
+    monkeypatch: pytest.MonkeyPatch, has_group: bool
+) -> None:
+    plan, aborted = Passages("1.2@5:comms").plan, list[str]()
+    monkeypatch.setattr(dist, "is_initialized", lambda: has_group)
+    monkeypatch.setattr(dist.distributed_c10d, "_abort_process_group", lambda: aborted.append("torch's"))
+    plan.attach([], dict, [lambda: aborted.append("own")])
+
+    plan.fire_due("step", 5)
+
+    assert aborted == (["own", "torch's"] if has_group else ["own"])
 
 
 def test_a_fault_armed_from_another_thread_fires_at_the_next_passage() -> None:

@@ -11,8 +11,9 @@ from elastic_train.lighthouse.members import RunChange
 from elastic_train.replica.drain_request import DrainNow, DrainRequest
 from elastic_train.replica.engines.elastic.adapter import ElasticAdapter
 from elastic_train.replica.health.heartbeat import Phase
-from elastic_train.replica.incarnation import TrainResult
+from elastic_train.replica.incarnation import GaveUp, TrainResult
 from elastic_train.replica.loop import TrainingLoop
+from elastic_train.replica.script.trainer import ScriptTrainer
 from elastic_train.replica.startup import rank_parent
 from tests.support.ranks import make_incarnation, make_rank_context
 from tests.support.steps import run_through
@@ -203,3 +204,33 @@ def test_a_removed_replica_leaves_once_one_that_stays_has_all_its_steps(
     loop.engine.has_unsynced_steps = has_unsynced_steps
 
     assert run_through(loop._train_interval()) is stays
+
+
+def after_a_problem(end: TrainResult) -> Any:
+    """The trainer of a script that has made two mistakes, after its loop has ended."""
+    trainer: Any = object.__new__(ScriptTrainer)
+    trainer._services, trainer._problem, trainer.note = SimpleNamespace(drain_request=DrainRequest()), "", Mock()
+    trainer.loop, trainer.steps = SimpleNamespace(step=7), SimpleNamespace(end=end)
+    trainer.stop_for("a mistake")
+    trainer.stop_for("a later one")
+    assert trainer._services.drain_request.leaves_no_time_for(0.0)
+    trainer.report_problem()
+    return trainer
+
+
+def test_a_script_s_problem_that_made_the_loop_leave_is_a_config_error() -> None:
+    end = after_a_problem(TrainResult.LEFT).steps.end
+
+    assert isinstance(end, GaveUp)
+    assert (end.failure.cause, end.failure.step, end.failure.error) == ("config_error", 7, "a mistake")
+
+
+def test_a_script_s_problem_at_the_last_step_is_a_warning_and_leaves_no_drain_to_the_next_stage() -> None:
+    trainer = after_a_problem(TrainResult.FINISHED)
+    drain_request = trainer._services.drain_request
+
+    assert trainer.steps.end is TrainResult.FINISHED
+    trainer.note.assert_called_once_with("warning: a mistake")
+    assert not drain_request.is_requested
+    drain_request.request(3600.0)
+    assert not drain_request.leaves_no_time_for(60.0)

@@ -61,6 +61,17 @@ def test_next_quorum_names_the_replicas_that_it_waits_for(
     assert quorum.ready is text.startswith("Ready")
 
 
+@pytest.mark.parametrize(("last_step", "at_step"), [(40, 40), (35, 35), (100, 40)])
+def test_the_next_sync_of_a_later_stage_is_bounded_by_the_end_of_that_stage(
+    run_dir: Path, last_step: int, at_step: int
+) -> None:
+    config = dataclasses.replace(CONFIG, training=dataclasses.replace(CONFIG.training, steps=20))
+    history = RunHistory.of(walkthrough.write(run_dir, upto=7.5))
+    began = walkthrough.event(7.5, "stage_began", stage=2, inner_step=20, steps=last_step, tokens_before=320)
+    history.run_state.apply(began)
+    assert next_quorum(history, config, START + 7.5).at_step == at_step
+
+
 def test_quorum_is_not_ready_below_min_replicas(run_dir: Path) -> None:
     quorum = at(run_dir, 11.2, at_the_end=(1, 2), least=3)
     assert quorum.text.startswith("Not ready: 2 replicas are there, and lighthouse.min_replicas requires 3.")

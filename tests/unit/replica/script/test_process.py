@@ -62,6 +62,15 @@ def test_a_script_has_the_default_action_for_sigterm_until_it_sets_a_handler_and
     assert output_of(RANK + textwrap.dedent(script)) == ["True", "rank", "script", "True", "rank"]
 
 
+def test_a_script_may_set_and_get_a_handler_with_the_keywords_of_python_s_own_functions():
+    script = """
+        for number in (signal.SIGTERM, signal.SIGUSR1):
+            signal.signal(signalnum=number, handler=print)
+            print(signal.getsignal(signalnum=number) is print)
+    """
+    assert output_of(RANK + textwrap.dedent(script)) == ["True", "True"]
+
+
 def test_a_rank_is_warned_while_its_main_thread_runs_no_handler():
     script = """
         import ctypes
