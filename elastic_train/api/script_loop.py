@@ -73,8 +73,6 @@ class ScriptLoop:
         self._own_length, self._epochs = steps, epochs
         self._has_batches = False
         self._length = (self._thread and self._thread.given_steps) or steps
-        self._first_step = 0
-        """The run's step after which this stage begins."""
         self._default_device = torch.get_default_device()
         self._group: ReplicaGroup
         self._data: OwnData | None = None
@@ -195,6 +193,10 @@ class ScriptLoop:
             read_monitor.current().report_reading(self._data.record_at(self._places) if self._places else "")
 
     @property
+    def _first_step(self) -> int:
+        return 0 if self._parts is None else self._parts.first_step
+
+    @property
     def _is_of_release_0_4(self) -> bool:
         return self._thread is not None and self._thread.services.incarnation.gradients_as_release_0_4
 
@@ -278,7 +280,7 @@ class ScriptLoop:
             return parts
         from elastic_train.replica.script.trainer import ScriptTrainer
 
-        self._first_step = parts.first_step = thread.first_step
+        parts.first_step = thread.first_step
         evaluate = self._evaluate and self._evaluate_as_the_script
         self._trainer = ScriptTrainer(thread.services, self._group, self._model, parts, state, evaluate)
         if self._own_length not in (None, self._length):
@@ -307,7 +309,7 @@ class ScriptLoop:
         with trainer.context.heartbeat.during(Phase.FIRST_STEP):
             yield from self._pass_once(parts, trainer.loader)
             if self._data is not None:
-                trainer.approach_peers(self._data, self._first_step)
+                trainer.approach_peers(self._data)
         self._is_warming_up, self._fixed_step = False, None
 
     def _pass_through(self, parts: ScriptStep) -> Iterator[Any]:

@@ -50,7 +50,7 @@ class EarlierGradients:
             if self._versions is not None and not is_inner and (self.stay_in_place or self._is_first_pass):
                 self._norms = _norms_of(self._parameters)
 
-        return patch.object(torch.autograd, "backward", torch.compiler.disable(watched))
+        return patch.object(torch.autograd, "backward", torch.compiler.disable(watched))  # type: ignore[no-untyped-call]
 
     def begin_pass(self) -> None:
         self._versions = _versions_of(self._parameters) if self.stay_in_place else {}

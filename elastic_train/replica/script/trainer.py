@@ -143,13 +143,13 @@ class ScriptTrainer:
         shards = self.state.dataloader.committed.to_list()
         return len(shards) * min(ShardPosition(*row).samples for row in shards)
 
-    def approach_peers(self, data: OwnData, first_step: int) -> None:
+    def approach_peers(self, data: OwnData) -> None:
         """On a joiner: read up to its peers, which train on meanwhile, for as long as that shortens the gap."""
         incarnation = self.context.incarnation
         step, took_s = incarnation.reached_step, math.inf
         while True:
             began = runtime.monotonic()
-            data.approach(max(0, step - first_step) * data.step_places)
+            data.approach(max(0, step - self._parts.first_step) * data.step_places)
             before_s, took_s = took_s, runtime.monotonic() - began
             if not _NEAR_S < took_s < 0.9 * before_s:
                 return

@@ -34,7 +34,8 @@ def reached_from(variables: Mapping[str, Any], known: Iterable[Any]) -> list[Fou
     Args:
         known: objects to leave out, with all that is reached only through them.
     """
-    seen, found = set(map(id, known)), []
+    seen = set(map(id, known))
+    found: list[Found] = []
     unseen = deque((Found(name, value), _DEPTH) for name, value in sorted(variables.items()))
     while unseen and len(found) < _MOST_OBJECTS:
         each, depth = unseen.popleft()

@@ -38,7 +38,7 @@ class WeightCopies:
         self._group = group
         self.objects: dict[str, Any] = {}
         """By the script's name for each copy: what a state needs to carry it."""
-        self._watched: dict[str, tuple[list[_Getter], bytes]] = {}
+        self._watched: dict[str, tuple[Sequence[_Getter], bytes]] = {}
         for found in objects:
             is_part = any(found.path.startswith(f"{name}[") for name in self.objects)
             if len(self.objects) < _MOST_COPIES and not is_part and (getters := spread(list(self._getters(found)))):
