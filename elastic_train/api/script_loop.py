@@ -161,7 +161,6 @@ class ScriptLoop:
             assert self._once_a_step is not None
             if not (is_new or self._is_warming_up):
                 self._once_a_step.watch(self.step_number)
-        self._other_optimizers.follows_step = is_new
         tell_accelerate(ends_step=is_new)
         return is_new
 
@@ -267,7 +266,7 @@ class ScriptLoop:
             shared=parts.live_objects,
         )
         self._copies = copies = self._find_copies(parts, state_with({}), given)
-        self._state = state = state_with({"run": parts}, copies=copies)
+        self._state = state = state_with({"run": parts}, copies=copies, before_export=data.find_changed_entries)
         self._once_a_step = OnceAStep(parts, state_with({}, copies=copies), self._group)
         if thread is None:
             self._alone = LoopAlone(parts, self._group.rank)
@@ -289,13 +288,11 @@ class ScriptLoop:
 
     def _find_copies(self, parts: ScriptStep, state: ScriptState, given: GivenData | None) -> WeightCopies:
         """Look through the script's variables for what ``join`` has not got."""
-        known = [*self._model.modules(), *self._optimizers, *([] if given is None else [given.dataset, given.loader])]
-        in_state = [each.value for each in reached_from({"state": self.state}, known)]
+        known = [*self._optimizers, *([] if given is None else [given.dataset, given.loader])]
+        in_state = [each.value for each in reached_from({"state": self.state}, [*known, self._model])]
         objects = reached_from(script_variables(), [*known, *in_state])
-        if self._thread is not None:
-            self._other_optimizers = OtherOptimizers(objects, in_state)
         carried = [*parts.live_objects().values(), *state.own_tensors().values()]
-        return WeightCopies(objects, parts.model, (t for t in carried if isinstance(t, torch.Tensor)), self._group)
+        return WeightCopies(objects, self._model, (t for t in carried if isinstance(t, torch.Tensor)), self._group)
 
     def _evaluate_as_the_script(self) -> float | torch.Tensor:
         assert self._evaluate is not None
@@ -441,11 +438,13 @@ class ScriptLoop:
         assert self._once_a_step is not None
         assert self._copies is not None
         self._once_a_step.settle(self.step_number)
-        self._copies.look()
         if not self._has_stepped:
             return
+        self._copies.look()
         self._parts.after_step()
-        if problem := self._state.find_problem() or self._parts.problem or self._once_a_step.problem:
+        # Alone there is nothing to average.
+        of_optimizers = "" if self._trainer is None else self._other_optimizers.problem
+        if problem := self._state.find_problem() or self._parts.problem or self._once_a_step.problem or of_optimizers:
             if self._trainer is None:
                 raise ConfigError(problem)
             self._trainer.stop_for(problem)
@@ -475,6 +474,7 @@ class ScriptLoop:
     def _end(self) -> None:
         """Wait until this replica is to go on with the script. Any other ends here."""
         assert self._parts is not None
+        assert self._copies is not None
         self._has_ended = self._has_stepped = True
         tell_accelerate(ends_step=True)
         self._made = {}
@@ -488,6 +488,7 @@ class ScriptLoop:
                 # The samples of a later stage have the same names.
                 read_monitor.current().skipped = frozenset()
             self._parts.end()
+        self._copies.release()
         if self._alone is not None and self._evaluate is not None:
             run_evaluation(self._model, self._evaluate)
         # A later stage may begin with new layers, which must be the same in all replicas and after each restart.

@@ -153,12 +153,12 @@ TRAINS_A_CRITIC = """
 
 
 @pytest.mark.slow
-def test_an_optimizer_that_join_has_not_got_is_refused_by_its_name(launch, tmp_path):
+def test_an_optimizer_that_join_has_not_got_ends_the_run(launch, tmp_path):
     (script := tmp_path / "train.py").write_text(textwrap.dedent(TRAINS_A_CRITIC))
-    run = launch(str(script), *as_flags({"orchestrator.replicas": 2}))
+    run = launch(str(script), *as_flags({"training.steps": 100_000, "orchestrator.replicas": 2}))
 
     assert run.wait(END_S) == 2, run.tail()
-    assert "steps `critic_optimizer`" in run.tail()
+    assert "steps another optimizer (SGD)" in run.tail()
 
 
 BUFFERS_OF_EACH_RANK = """

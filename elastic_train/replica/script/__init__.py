@@ -17,7 +17,7 @@
 - ``buffers``: its other buffers, which end as under DDP
 - ``gradients``: keeps the gradients of a step's earlier passes from the script
 - ``optimizers``: its optimizers' moments and learning rates
-- ``other_optimizers``: refuses a step of one that ``join`` has not got
+- ``other_optimizers``: notices a step of one that ``join`` has not got
 - ``variables``: finds the objects that its variables lead to
 - ``weight_copies``: the EMAs and other copies of its weights that it has left out of its state
 - ``state``: its other state, as tensors

@@ -60,6 +60,9 @@ class ScriptData:
         self.passes = shape.accumulate
         self.step_places = shape.batches * rows
 
+    def find_changed_entries(self) -> None:
+        """Read the dataset's lists and arrays whole, so that ``state_dict`` has each change to them."""
+
     def state_dict(self) -> dict[str, Any]:
         return {"samples": self.samples}
 
@@ -217,9 +220,11 @@ class OwnData(ScriptData):
         if self._given.is_stream:
             self._workers.call(StreamReader.seek, self._task((place,)))
 
+    def find_changed_entries(self) -> None:
+        self._changed_entries |= self._attributes.take_changed_entries()
+
     def state_dict(self) -> dict[str, Any]:
         self._take_changes()
-        self._changed_entries |= self._attributes.take_changed_entries()
         # A cache may have been taken for a change, before any reading was seen to fill it.
         found = (self._changes | self._changed_entries).items()
         changes = {path: value for path, value in found if path not in self._attributes.ignored}

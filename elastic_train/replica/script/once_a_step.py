@@ -15,10 +15,13 @@ from elastic_train.config import ConfigError
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.replica.script.state import ScriptState
 from elastic_train.replica.script.step import ScriptStep
-from elastic_train.replica.script.weight_copies import is_plain_float, matrix_shapes, some_numbers, spread
+from elastic_train.replica.script.weight_copies import matrix_shapes
+from elastic_train.tensors.samples import is_plain_float, some_numbers, spread
 
 _FIRST_STEPS = 4
 """They show what a script does. In the very first an EMA may equal its model, and the next may have a rate of 0."""
+_SEARCH_STEPS = 16
+"""How often a state without averages is searched for new ones."""
 _SMALL_BYTES = 1 << 26
 _REMEDY = "do that under `if run.step(loss):`"
 
@@ -60,6 +63,7 @@ class OnceAStep:
         """None until it is known. Only if it may do so is a large state copied, as that takes seconds."""
         self._has_averages = True
         self._watched_step = 0
+        self._moved_at: dict[str, int] = {}
         self._before: _Before | None = None
         self.problem = ""
         """Why the run cannot go on: the script has made a change that cannot be undone."""
@@ -68,7 +72,8 @@ class OnceAStep:
         """Call it when ``run.step`` returns false."""
         parts, marks, state = self._parts, None, None
         # With accumulation most batches end no step, and a look waits for the device.
-        if parts.passes == 1 or step <= _FIRST_STEPS or (self._has_averages and step != self._watched_step):
+        is_due = step != self._watched_step and (self._has_averages or step % _SEARCH_STEPS == 0)
+        if parts.passes == 1 or step <= _FIRST_STEPS or is_due:
             marks, self._watched_step = self._marks(), step
             size = max(self._group.gather_int(sum(mark.size + 1 for mark in marks.values())))
             self._has_averages = size > 0
@@ -100,7 +105,9 @@ class OnceAStep:
         marks = {}
         for name, entry in self._state.entries().items():
             tensors = list(entry.tensors.values())
-            if averages := [each for each in tensors if each.shape in self._shapes and is_plain_float(each)]:
+            averages = [each for each in tensors if each.shape in self._shapes and is_plain_float(each)]
+            # A single tensor that the script has not declared may well be a statistic too.
+            if averages and len(tensors) > entry.is_copy:
                 numbers = spread([each for each in tensors if each.numel() == 1 and not each.is_complex()])
                 counts, size = (entry.plain, some_numbers(numbers)), sum(each.nbytes for each in tensors)
                 marks[name] = _Mark(some_numbers(spread(averages)), counts, size, entry.is_copy)
@@ -126,10 +133,11 @@ class OnceAStep:
         if state is not None:
             self._state.load(state)
             return ""
-        moved = (name for name, mark in marks.items() if name in now and mark.averages != now[name].averages)
+        moved = [name for name, mark in marks.items() if name in now and mark.averages != now[name].averages]
         # A copy that is not in the state and changes only now and then may well be one to draw samples from.
-        moved = (name for name in moved if step <= _FIRST_STEPS or not marks[name].is_copy)
-        return max(self._group.gather_texts(next(moved, "")))
+        wrong = [name for name in moved if not marks[name].is_copy or self._moved_at.get(name) == step - 1]
+        self._moved_at |= dict.fromkeys(moved, step)
+        return max(self._group.gather_texts(next(iter(wrong), "")))
 
 
 def _is_schedule(value: Any) -> bool:

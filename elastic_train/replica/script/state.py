@@ -64,6 +64,7 @@ class ScriptState:
         stand_ins: Mapping[str, Any] = MappingProxyType({}),
         shared: Callable[[], Mapping[str, Any]] = dict,
         copies: WeightCopies | None = None,
+        before_export: Callable[[], None] = lambda: None,
     ) -> None:
         """
         Args:
@@ -74,6 +75,7 @@ class ScriptState:
             stand_ins: for some keys of that, the object to carry instead, such as an empty dict.
             shared: returns the tensors and optimizers that the run carries itself, by name.
             copies: each is carried once it has changed, here or in the state that is loaded.
+            before_export: completes the objects' state, where that is too slow for a mere check.
 
         Raises:
             ConfigError: an object is or has something that cannot be carried.
@@ -84,6 +86,7 @@ class ScriptState:
         self._shared = shared
         self._group = group
         self._copies = copies
+        self._before_export = before_export
         self._first_names = list(self._named())
         for name, value in self._named().items():
             if not can_be_filled(value):
@@ -116,6 +119,7 @@ class ScriptState:
 
     def own_tensors(self) -> dict[str, torch.Tensor]:
         """Return this rank's live tensors by their paths, and the JSON."""
+        self._before_export()
         content, encoder = self._encode()
         text = json.dumps(content).encode()
         # A snapshot reuses its memory as long as the sizes stay.

@@ -14,7 +14,7 @@ from torch import nn
 _MOST_OBJECTS, _DEPTH = 20_000, 6
 _MOST_ENTRIES = 64
 """A longer list or dict is data."""
-_OWN_PACKAGE = "elastic_train."
+_OWN_PACKAGE, _OWN_TRAINER = "elastic_train.", "elastic_train.api.trainer"
 
 
 class Found(NamedTuple):
@@ -29,7 +29,7 @@ class Found(NamedTuple):
 
 
 def reached_from(variables: Mapping[str, Any], known: Iterable[Any]) -> list[Found]:
-    """Return the objects that they lead to, the nearest first. It does not look into modules or optimizers.
+    """Return the objects that they lead to, the nearest first.
 
     Args:
         known: objects to leave out, with all that is reached only through them.
@@ -63,27 +63,38 @@ def script_variables() -> dict[str, Any]:
 def _is_of_interest(value: Any) -> bool:
     """Only the type is asked, since a lazy proxy would load its object for any other question."""
     kind = type(value)
-    if issubclass(kind, dict | list | tuple):
-        return True
+    is_proxy = any("__class__" in vars(each) for each in kind.__mro__[:-1])
     is_code = issubclass(kind, type | type(inspect) | type(reached_from))
-    return bool(kind.__dictoffset__) and not (is_code or str(kind.__module__).startswith(_OWN_PACKAGE))
+    is_own = str(kind.__module__).startswith(_OWN_PACKAGE) and kind.__module__ != _OWN_TRAINER
+    return not (is_proxy or is_code or is_own) and (is_container(value) or bool(kind.__dictoffset__))
 
 
 def _inside(outer: Found) -> Iterator[Found]:
     value, kind = outer.value, type(outer.value)
-    if issubclass(kind, dict | list | tuple):
-        for key, entry in islice(entries_of(value), _MOST_ENTRIES):
-            yield Found(f"{outer.path}[{key!r}]" if isinstance(key, str | int) else f"{outer.path}[...]", entry)
-    elif not issubclass(kind, nn.Module | torch.Tensor | torch.optim.Optimizer):
+    if is_container(value):
+        for key, entry in entries_of(value, _MOST_ENTRIES):
+            yield Found(f"{outer.path}[{key!r}]" if type(key) in (str, int) else f"{outer.path}[...]", entry)
+    elif issubclass(kind, nn.Module):
+        for path, module in value.named_modules(prefix=outer.path) if "_modules" in attributes_of(value) else ():
+            for name, attribute in list(attributes_of(module).items()):
+                # What is private is torch's, and a tensor may be a weight that each pass computes, as with pruning.
+                if name[0] != "_" and not issubclass(type(attribute), torch.Tensor):
+                    yield Found(f"{path}.{name}", attribute, module, name)
+    elif not issubclass(kind, torch.Tensor | torch.optim.Optimizer):
         for name, attribute in list(attributes_of(value).items()):
             yield Found(f"{outer.path}.{name}", attribute, value, name)
 
 
-def entries_of(container: dict[Any, Any] | list[Any] | tuple[Any, ...]) -> Iterable[tuple[Any, Any]]:
-    """Return keys and values, without running a subclass's own code."""
-    if isinstance(container, dict):
-        return dict.items(container)
-    return enumerate(list.__iter__(container) if isinstance(container, list) else tuple.__iter__(container))
+def is_container(value: Any) -> bool:
+    return issubclass(type(value), dict | list | tuple)
+
+
+def entries_of(container: Any, most: int) -> list[tuple[Any, Any]]:
+    """Return the first keys and values. It runs no code of a subclass, and no other thread can come between."""
+    if issubclass(type(container), dict):
+        return list(islice(dict.items(container), most))
+    values = list.__iter__(container) if issubclass(type(container), list) else tuple.__iter__(container)
+    return list(enumerate(islice(values, most)))
 
 
 def attributes_of(value: Any) -> dict[str, Any]:

@@ -11,6 +11,7 @@ import operator
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial, reduce
+from itertools import islice
 from typing import Any
 
 import torch
@@ -18,47 +19,55 @@ from torch import nn
 
 from elastic_train.data import read_monitor
 from elastic_train.diloco.replica_group import ReplicaGroup
-from elastic_train.replica.script.variables import Found, attributes_of, entries_of
+from elastic_train.replica.script.variables import Found, attributes_of, entries_of, is_container
+from elastic_train.tensors.samples import is_plain_float, some_numbers, spread
 from elastic_train.tensors.shards import local, reshard
 
-_WATCHED_TENSORS, _WATCHED_NUMBERS = 8, 64
 _MOST_COPIES, _MOST_ENTRIES, _DEPTH = 16, 10_000, 3
 _Getter = Callable[[], Any]
+"""Returns the tensor that is in a place by then."""
 
 
 class WeightCopies:
     """A *copy* is a module, list, dict or tensor with the shape of a trained matrix in it. Ranks use this together."""
 
     def __init__(
-        self, objects: Sequence[Found], model: nn.Module, carried: Iterable[torch.Tensor], group: ReplicaGroup
+        self, objects: Iterable[Found], model: nn.Module, carried: Iterable[torch.Tensor], group: ReplicaGroup
     ) -> None:
         """``carried`` are the tensors that travel anyway."""
         self._shapes = matrix_shapes(each for each in model.parameters() if each.requires_grad)
         self._carried = {_memory(each) for each in carried if is_plain_float(each)}
         self._group = group
         self.objects: dict[str, Any] = {}
-        """By the script's name for each copy: what a state needs to carry it."""
+        """What a state needs to carry each copy, and its counts, by the script's names."""
         self._watched: dict[str, tuple[Sequence[_Getter], bytes]] = {}
+        copies: dict[str, tuple[Found, list[_Getter]]] = {}
+        modules, covered = set(model.modules()), set[str]()
         for found in objects:
-            is_part = any(found.path.startswith(f"{name}[") for name in self.objects)
-            if len(self.objects) < _MOST_COPIES and not is_part and (getters := spread(list(self._getters(found)))):
-                self.objects[found.path] = found.value if found.owner is None else _Attribute(found)
-                self._watched[found.path] = getters, _look(getters)
+            is_part = found.owner is None and found.path.rpartition("[")[0] in covered
+            if is_part and not isinstance(found.value, nn.Module):
+                covered.add(found.path)
+            elif getters := self._getters(found, modules):
+                covered.add(found.path)
+                copies[found.path] = found, getters
+        for found, getters in sorted(copies.values(), key=lambda each: _likeness(*each), reverse=True)[:_MOST_COPIES]:
+            self._watch(found, spread(getters))
         self._is_idle = not group.any(bool(self.objects))
 
     @property
     def changed(self) -> dict[str, Any]:
         """The ``objects`` that have to travel."""
-        return {name: value for name, value in self.objects.items() if name not in self._watched}
+        taken = ((name, value) for name, value in self.objects.items() if name not in self._watched)
+        return {name: value for name, value in taken if not isinstance(value, _Counts) or value.state_dict()}
 
     def take_in(self, name: str) -> None:
         self._watched.pop(name, None)
 
     def look(self) -> None:
-        """Call it whenever the script asks for a batch."""
-        if self._is_idle:
-            return
+        """Call it after the script's lines that follow a step."""
         own = [name for name, (getters, first) in self._watched.items() if _look(getters) != first]
+        if self._is_idle or not self._group.any(bool(own)):
+            return
         # A rank's shard of a copy may be empty.
         for name in "\n".join(self._group.gather_texts("\n".join(own))).split("\n"):
             if name in self._watched:
@@ -66,35 +75,68 @@ class WeightCopies:
                 note = f"the script changes `{name}`, so the run carries it as if it were in `state`"
                 read_monitor.current().note(note)
 
-    def _getters(self, found: Found) -> Iterator[_Getter]:
-        """Yield a function for each matrix, which returns the tensor that is in its place by then."""
+    def release(self) -> None:
+        """Let the script free them."""
+        self.objects, self._watched = {}, {}
+
+    def _watch(self, found: Found, getters: Sequence[_Getter]) -> None:
+        self.objects[found.path] = found.value if found.owner is None else _Attribute(found)
+        self._watched[found.path] = getters, _look(getters)
+        owners = {} if found.owner is None else {found.path.rpartition(".")[0]: found.owner}
+        owners |= {found.path: found.value} if isinstance(found.value, nn.Module) else {}
+        for path, owner in owners.items():
+            attributes = attributes_of(owner)
+            # An object with an optimizer is the script's trainer, whose counts and flags may be one replica's.
+            if not any(issubclass(type(each), torch.optim.Optimizer) for each in list(attributes.values())):
+                self.objects[f"{path}.*"] = _Counts(attributes)
+
+    def _getters(self, found: Found, of_model: set[nn.Module]) -> list[_Getter]:
+        """Return one for each matrix."""
         key = found.attribute
         root = {key: found.value} if found.owner is None else attributes_of(found.owner)
-        if issubclass(type(found.value), nn.Module):
+        if isinstance(found.value, nn.Module) and "_modules" in attributes_of(found.value):
             # Otherwise FSDP may show parameters that it has gathered, and will free.
             reshard(found.value)
-            root = {key: list(found.value.parameters())}
-        for keys, tensor in _tensors_in(root[key], _DEPTH):
-            if tensor.shape in self._shapes and is_plain_float(tensor) and _memory(tensor) not in self._carried:
-                yield partial(reduce, operator.getitem, (key, *keys), root)
+            modules = [each for each in found.value.modules() if each not in of_model]
+            root = {key: [*(dict(each._parameters) for each in modules), *(each._buffers for each in modules)]}
+        return [
+            partial(reduce, operator.getitem, (key, *keys), root)
+            for keys, each in islice(_entries_in(root.get(key), _DEPTH), _MOST_ENTRIES)
+            if _is_tensor(each) and each.shape in self._shapes and _memory(each) not in self._carried
+        ]
 
 
 class _Attribute:
-    """Stands for a copy in an object's attribute. The numbers beside it that change, as a count, belong to it."""
+    """Stands for a copy in an object's attribute, to which the script may assign another."""
 
     def __init__(self, found: Found) -> None:
         self._attributes, self._name = attributes_of(found.owner), found.attribute
-        self._first_numbers = self._numbers()
 
     def state_dict(self) -> dict[str, Any]:
-        numbers = {name: value for name, value in self._numbers().items() if value != self._first_numbers.get(name)}
-        return {self._name: self._attributes.get(self._name), **numbers}
+        return {self._name: self._attributes.get(self._name)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self._attributes.update({**self._first_numbers, **state})
+        self._attributes.update(state)
+
+
+class _Counts:
+    """The numbers beside a copy that have changed. An EMA may count its calls long before it first moves."""
+
+    def __init__(self, attributes: dict[str, Any]) -> None:
+        self._attributes = attributes
+        self._first = self._numbers()
+        self._tensors = [name for name, each in list(attributes.items()) if _is_count(each)]
+
+    def state_dict(self) -> dict[str, Any]:
+        changed = {name: value for name, value in self._numbers().items() if value != self._first.get(name)}
+        return changed | {name: self._attributes.get(name) for name in self._tensors}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._attributes.update({**self._first, **state})
 
     def _numbers(self) -> dict[str, Any]:
-        return {name: value for name, value in self._attributes.items() if type(value) in (bool, int, float)}
+        numbers = ((name, each) for name, each in list(self._attributes.items()) if type(each) in (bool, int, float))
+        return {name: each for name, each in numbers if name != "training"}
 
 
 def matrix_shapes(parameters: Iterable[torch.Tensor]) -> set[torch.Size]:
@@ -102,21 +144,17 @@ def matrix_shapes(parameters: Iterable[torch.Tensor]) -> set[torch.Size]:
     return {each.shape for each in parameters if each.dim() > 1}
 
 
-def is_plain_float(tensor: torch.Tensor) -> bool:
-    shard = local(tensor)
-    is_dense = type(shard) in (torch.Tensor, nn.Parameter) and shard.layout == torch.strided and not shard.is_nested
-    return is_dense and shard.is_floating_point() and not shard.is_meta
+def _likeness(found: Found, getters: Iterable[_Getter]) -> tuple[int, bool]:
+    """Data may have the shape of one matrix too, but hardly those of several."""
+    return len({get().shape for get in getters}), isinstance(found.value, nn.Module)
 
 
-def spread(values: Sequence[Any]) -> Sequence[Any]:
-    """Return a few of them. The last is one, since a model's first layers may be frozen."""
-    return values[:: -(1 + len(values) // _WATCHED_TENSORS)]
+def _is_tensor(value: Any) -> bool:
+    return issubclass(type(value), torch.Tensor) and is_plain_float(value)
 
 
-def some_numbers(tensors: Iterable[torch.Tensor]) -> bytes:
-    """Return enough of their values to show an update, at any size. Neither a move nor a wider type changes them."""
-    flat = (local(tensor.detach()).reshape(-1) for tensor in tensors)
-    return b"".join(each[:: 1 + len(each) // _WATCHED_NUMBERS].cpu().double().numpy().tobytes() for each in flat)
+def _is_count(value: Any) -> bool:
+    return type(value) is torch.Tensor and not (value.is_nested or value.requires_grad) and value.numel() == 1
 
 
 def _look(getters: Iterable[_Getter]) -> bytes:
@@ -124,22 +162,22 @@ def _look(getters: Iterable[_Getter]) -> bytes:
     for get in getters:
         with suppress(LookupError, TypeError):
             tensors.append(get())
-    # FSDP and offloading libraries shrink the memory of a tensor that stays.
-    plain = (each for each in tensors if isinstance(each, torch.Tensor) and is_plain_float(each))
-    return some_numbers(each for each in plain if _memory(each))
+    # FSDP and libraries that offload free the memory of a tensor that stays.
+    return some_numbers(each for each in tensors if _is_tensor(each) and _memory(each))
 
 
 def _memory(tensor: torch.Tensor) -> int:
     return local(tensor).untyped_storage().data_ptr()
 
 
-def _tensors_in(value: Any, depth: int) -> Iterator[tuple[tuple[Any, ...], torch.Tensor]]:
-    """Yield each with the keys that lead to it."""
-    if issubclass(type(value), torch.Tensor):
-        yield (), value
-    elif depth and issubclass(type(value), dict | list | tuple) and len(value) <= _MOST_ENTRIES:
-        for key, entry in entries_of(value):
-            # A list of tokens or texts.
-            if type(entry) in (int, float, str) and not isinstance(value, dict):
-                return
-            yield from (((key, *keys), tensor) for keys, tensor in _tensors_in(entry, depth - 1))
+def _entries_in(value: Any, depth: int) -> Iterator[tuple[tuple[Any, ...], Any]]:
+    """Yield the value and all within it, each with the keys that lead to it."""
+    yield (), value
+    if not (depth and is_container(value)):
+        return
+    entries = entries_of(value, _MOST_ENTRIES + 1)
+    for key, entry in entries if len(entries) <= _MOST_ENTRIES else ():
+        # A list of tokens, say.
+        if type(entry) in (bool, int, float, str) and not issubclass(type(value), dict):
+            return
+        yield from (((key, *keys), inner) for keys, inner in _entries_in(entry, depth - 1))

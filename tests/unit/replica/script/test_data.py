@@ -32,6 +32,7 @@ def data_of(dataset, batch_size=None, *, workers=0, shape=StepShape(1, replicas=
 
 def heal(joiner, donor):
     states = [ScriptState({"data": each}, torch.device("cpu"), ReplicaGroup(1)) for each in (joiner, donor)]
+    donor.find_changed_entries()
     states[0].load(states[1].export())
 
 

@@ -1,8 +1,11 @@
 """What a script changes in its loop and has left out of its state. A second call of a script plays its restart."""
 
 import copy
+import gc
 import weakref
+from contextlib import nullcontext
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import torch
@@ -13,6 +16,7 @@ import elastic_train
 from elastic_train.config import ConfigError
 from elastic_train.replica.script.other_optimizers import OtherOptimizers
 from elastic_train.replica.script.variables import reached_from
+from elastic_train.replica.script.weight_copies import WeightCopies
 
 
 class Counting:
@@ -27,6 +31,35 @@ class Counting:
         self.shadows = [shadow.lerp(weight.detach(), 1 / (1 + self.updates)) for shadow, weight in pairs]
 
 
+class InBuffers(nn.Module):
+    """As that of latent diffusion, with a plain count."""
+
+    def __init__(self, model):
+        super().__init__()
+        self.updates, self.listed = 0, [model.weight.detach().clone()]
+        self.register_buffer("mean", model.weight.detach().clone())
+
+    def update(self, model):
+        self.updates += 1
+        lerp([self.mean], model)
+        lerp(self.listed, model)
+
+
+class Late:
+    def __init__(self, model):
+        self.calls, self.total, self.module = 0, torch.zeros(()), copy.deepcopy(model)
+
+    def update(self, _):
+        self.calls += 1
+        self.total += 1
+
+
+class Learner(Late):
+    def __init__(self, model):
+        super().__init__(model)
+        self.optimizer = torch.optim.SGD(model.parameters())
+
+
 def lerp(means, model):
     for mean, weight in zip(means, model.parameters(), strict=False):
         mean.data.lerp_(weight.detach(), 0.5)
@@ -38,6 +71,13 @@ COPIES = {
     "own class": (Counting, Counting.update, vars),
     "dict": (lambda model: copy.deepcopy(model.state_dict()), lambda own, model: lerp(own.values(), model), dict),
     "tensor": (lambda model: torch.zeros_like(model.weight), lambda own, model: lerp([own], model), torch.clone),
+    "in buffers": (InBuffers, InBuffers.update, lambda own: (own.mean, own.listed, own.updates)),
+    "only counted so far": (Late, Late.update, lambda own: (own.calls, own.total)),
+    "behind much data": (
+        lambda model: [*(SimpleNamespace(x=torch.ones(2, 3)) for _ in range(30)), [[[copy.deepcopy(model)]]]],
+        lambda own, model: lerp(own[-1][0][0][0].parameters(), model),
+        lambda own: own[-1][0][0][0].state_dict(),
+    ),
     "in a callback": (
         lambda model: SimpleNamespace(callbacks=[{"ema": Counting(model)}]),
         lambda own, model: own.callbacks[0]["ema"].update(model),
@@ -51,7 +91,8 @@ def script(make, after_step, steps=6, stored=None, state=lambda _: {}):
     torch.manual_seed(0)
     model = nn.Linear(3, 2)
     own = make(model)
-    with elastic_train.join(model, torch.optim.SGD(model.parameters(), 0.1), state=state(own), steps=steps) as run:
+    run = elastic_train.join(model, torch.optim.SGD(model.parameters(), 0.1), state=state(own), steps=steps)
+    with run, mock.patch.object(WeightCopies, "release"):
         for batch in run.batches(torch.arange(30.0).view(10, 3), 2):
             (loss := model(batch).sin().mean()).backward()
             if run.step(loss):
@@ -74,7 +115,7 @@ def test_a_restart_gets_a_copy_that_has_changed(kind, first_step):
     restarted, passed_on = script(make, lambda *_: None, steps=1, stored=stored)
 
     torch.testing.assert_close(content(restarted), content(own), rtol=0, atol=0)
-    assert carried(passed_on) == carried(stored) != []
+    assert set(carried(passed_on)) >= set(carried(stored)) != set()
 
 
 @pytest.mark.parametrize(
@@ -86,9 +127,10 @@ def test_a_restart_gets_a_copy_that_has_changed(kind, first_step):
         (lambda model: nn.Sequential(model, nn.ReLU()), lambda *_: None),
         (lambda model: [model.weight.detach().T.T], lambda *_: None),
         (lambda model: torch.zeros_like(model.bias), lambda own, *_: own.add_(1)),
-        (lambda model: [torch.zeros(2, 3)], lambda own, *_: None),
+        (lambda model: [nn.LazyLinear(2), torch.ones(2, 3).to_sparse(), torch.ones(2, 3, device="meta")], lambda *_: 0),
+        (Learner, lambda own, model, _: own.update(model)),
     ],
-    ids=["reference", "cast", "state_dict", "wrapper", "view", "statistic", "constant"],
+    ids=["reference", "cast", "state_dict", "wrapper", "view", "statistic", "without values", "a trainer's counts"],
 )
 def test_what_does_not_change_or_is_the_model_itself_does_not_travel(make, after_step):
     assert carried(script(make, after_step)[1]) == []
@@ -114,6 +156,36 @@ def test_a_load_does_not_write_into_data_that_an_attribute_has_named():
     assert torch.equal(restarted.data, make(None).data)
 
 
+def test_after_the_loop_the_script_can_free_a_copy():
+    model = nn.Linear(3, 2)
+    teachers = [copy.deepcopy(model)]
+    watched = weakref.ref(teachers[0])
+    with elastic_train.join(model, torch.optim.SGD(model.parameters()), steps=1) as run:
+        for batch in run.batches(torch.ones(4, 3), 2):
+            (loss := model(batch).mean()).backward()
+            run.step(loss)
+
+        teachers.clear()
+        gc.collect()
+        assert watched() is None
+
+
+@pytest.mark.parametrize(
+    ("kind", "every", "is_refused"), [("module", 1, True), ("module", 3, False), ("tensor", 1, False)]
+)
+def test_with_accumulation_only_a_copy_that_follows_each_batch_is_refused(kind, every, is_refused):
+    model, (make, update, _) = nn.Linear(3, 2), COPIES[kind]
+    own = make(model)
+    outcome = pytest.raises(ConfigError, match="changed variable own after a batch") if is_refused else nullcontext()
+
+    with outcome, elastic_train.join(model, torch.optim.SGD(model.parameters(), 0.1), steps=20) as run:
+        for batch in run.batches(torch.ones(4, 3), 2, accumulate=2):
+            (loss := model(batch).mean()).backward()
+            run.step(loss)
+            if run.step_number > 5 and run.step_number % every == 0:
+                update(own, model)
+
+
 def test_the_search_runs_no_code_of_the_script_s_objects_and_ends_in_any_graph():
     class Lazy(dict):
         def __getattribute__(self, name):
@@ -123,27 +195,29 @@ def test_the_search_runs_no_code_of_the_script_s_objects_and_ends_in_any_graph()
         def __getattribute__(self, name):
             raise AssertionError(name)
 
+    class Proxy:
+        __class__ = __dict__ = property(lambda _: 1 / 0)
+
     gone, node, target = weakref.proxy(nn.ReLU()), Node(), nn.ReLU()
     node.again, node.entries = node, Lazy(target=target)
 
-    found = reached_from({"gone": gone, "node": node, "data": [[]] * 1_000_000}, [])
+    found = reached_from({"gone": gone, "proxy": Proxy(), "node": node, "data": [[]] * 1_000_000}, [])
 
     assert [each.path for each in found if each.value is target] == ["node.entries['target']"]
 
 
-@pytest.mark.parametrize(("is_in_state", "follows_step"), [(False, False), (False, True), (True, False), (True, True)])
-def test_another_optimizer_may_step_only_in_the_state_and_after_a_step(is_in_state, follows_step):
-    optimizer = torch.optim.SGD(nn.Linear(1, 1).parameters())
-    found = reached_from({"critic": SimpleNamespace(optimizer=optimizer)}, [])
-    others = OtherOptimizers([], [optimizer]) if is_in_state else OtherOptimizers(found)
+@pytest.mark.parametrize("kind", ["kept", "made for each batch", "stepped by the run"])
+def test_another_optimizer_may_serve_one_batch_or_the_run(kind):
+    others, optimizer = OtherOptimizers(), torch.optim.SGD([torch.zeros(1)])
 
-    with others.in_the_script():
-        with others.in_the_run():
-            optimizer.step()
-        others.follows_step = follows_step
-        if is_in_state and follows_step:
-            optimizer.step()
-        else:
-            with pytest.raises(ConfigError, match="of its state" if is_in_state else r"steps `critic\.optimizer`"):
+    for _ in range(2):
+        assert not others.problem
+        optimizer = torch.optim.SGD([torch.zeros(1)]) if kind == "made for each batch" else optimizer
+        with others.in_the_script():
+            with others.in_the_run():
                 optimizer.step()
-    optimizer.step()
+            for _ in range(0 if kind == "stepped by the run" else 3):
+                optimizer.step()
+        optimizer.step()
+
+    assert ("steps another optimizer (SGD)" in others.problem) == (kind == "kept")
