@@ -126,6 +126,9 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
     "joiner_keeps_its_script_state": (
         Change("diloco.gradients.engine.GradientEngine._load_from_peers", "heal.load_other_state()", "True"),
     ),
+    "joiner_trusts_its_own_steps": (
+        Change("diloco.gradients.piecewise_heal.PiecewiseHeal.load_other_state", "all(is_equal)", "all(True)"),
+    ),
     "snapshot_keeps_no_script_state": (
         Change("replica.engines.elastic.adapter.ElasticAdapter.load_state", "self._state.other is not None", "False"),
     ),

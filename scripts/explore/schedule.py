@@ -118,6 +118,8 @@ SYNC_POINTS = ("step", "quorum", "reduce", "vote", "voted", "answered", "commit"
 """The product's fault points, and the moments at which a vote is on its way, and at which its answer has come."""
 HEAL_POINTS = ("heal_started", "confirm", "heal_finished")
 """Two events, and the moment at which a state has arrived."""
+MEDDLE = "--meddle"
+"""The script's argument for ``Settings.script_meddles``."""
 STAGE_POINTS = ("conclude", "next_stage", "script_joined")
 """A script goes on after its loop, comes to a further stage, and is ready for one."""
 POINTS = (*SYNC_POINTS, *HEAL_POINTS, "fenced", "run_changed", "prefetch_started", *STAGE_POINTS)
@@ -186,6 +188,8 @@ class Settings:
     standby: bool = False
     has_frozen: bool = False
     has_script: bool = False
+    script_meddles: bool = False
+    """Whether the script changes the optimizer's tensors after each step, which a joiner cannot repeat."""
     stages: int = 1
     """Of the script, each with ``steps``."""
     has_open_length: bool = False
@@ -227,7 +231,7 @@ class Settings:
                 procs_per_replica=self.ranks,
                 hosts_per_replica=max(1, self.hosts),
             ),
-            job=replace(config.job, script=("train.py",) * self.has_script),
+            job=replace(config.job, script=("train.py", *[MEDDLE] * self.script_meddles) * self.has_script),
             model=replace(config.model, n_frozen_parameters=1 if self.has_frozen else None),
             lighthouse=replace(config.lighthouse, host=CONTROLLER_HOST),
             scheduler=replace(config.scheduler, kind="ssh" if self.hosts else "local", cool_down_s=0.5, hosts=hosts),
@@ -320,6 +324,7 @@ def _draw_one_stage(seed: int) -> Schedule:
     chance = random.Random(seed)
     # By the seed itself, which leaves the other draws of every seed as they are.
     settings = replace(_draw_settings(chance), has_frozen=seed % 5 == 1, has_script=seed % 11 > 7)
+    settings = replace(settings, script_meddles=seed % 11 == 10)
     # A loss that has only been zero gives no measure for a spike, so a run with poison has another.
     losses = _LOSSES[1:] if seed % 40 == 7 else _LOSSES
     loss, noise = losses[(seed + seed // 40) % len(losses)]

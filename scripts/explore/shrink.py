@@ -12,7 +12,7 @@ _SEEDS = 3
 """A smaller schedule has another order of threads, so it gets a few."""
 _PLAIN_SETTINGS = (
     "shared_memory", "prepare_groups", "standby", "compression", "interval", "checkpoint_interval", "snapshots",
-    "restarts", "grace_s", "overlap_steps", "constant_batch", "outer_momentum",
+    "restarts", "grace_s", "overlap_steps", "constant_batch", "outer_momentum", "script_meddles",
 )  # fmt: skip
 
 

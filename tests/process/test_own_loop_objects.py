@@ -140,6 +140,42 @@ def test_a_sharded_average_that_is_not_in_the_state_outlasts_a_kill_and_a_resume
     assert any("changes `total`" in event["text"] for event in named(first, "note"))
 
 
+CHANGES_ITS_WEIGHTS = """
+    import torch, elastic_train
+    model = torch.nn.Linear(2, 1, bias=False, dtype=torch.float64)
+    torch.nn.init.zeros_(model.weight)
+    with elastic_train.join(model, torch.optim.SGD(model.parameters(), 0.1, 0.9, weight_decay=0.01)) as run:
+        for _ in run.batches(range(50), 2):
+            (loss := model.weight.sum()).backward()
+            if run.step(loss):
+                model.weight.data.mul_(1.001)
+        print(model.weight[0, 0].item())
+"""
+
+
+@pytest.mark.slow
+def test_a_joiner_gets_the_weights_that_a_script_has_changed_after_each_step(launch, tmp_path):
+    (script := tmp_path / "train.py").write_text(textwrap.dedent(CHANGES_ITS_WEIGHTS))
+    settings = {"training.steps": 100_000, "orchestrator.replicas": 2, "debug.min_step_s": 0.02}
+    run = launch(str(script), *as_flags({**settings, "faults.at": '["0.0@5:kill"]'}))
+    run.wait_for_event("joined", END_S)
+    run.process.send_signal(signal.SIGTERM)
+    assert run.wait(END_S) == 130, run.tail()
+    last_step = named(run, "checkpoint_saved")[-1]["inner_step"] + 1
+    resumed = launch(
+        str(script), *as_flags({"resume": run.run_dir, "training.steps": last_step, "faults.at": "[]"}), name="resumed"
+    )
+    assert resumed.wait(END_S) == 0, resumed.tail()
+
+    weight = torch.zeros((), dtype=torch.float64)
+    weight.grad, optimizer = torch.ones_like(weight), torch.optim.SGD([weight], 0.1, 0.9, weight_decay=0.01)
+    for _ in range(last_step):
+        optimizer.step()
+        weight.mul_(1.001)
+    assert not named(run, "fenced")
+    assert [float(event["text"]) for event in named(resumed, "script_printed")] == [pytest.approx(weight.item())]
+
+
 TRAINS_A_CRITIC = """
     import torch, elastic_train
     model, critic = torch.nn.Linear(1, 1), torch.nn.Linear(1, 1)
@@ -158,7 +194,7 @@ def test_an_optimizer_that_join_has_not_got_ends_the_run(launch, tmp_path):
     run = launch(str(script), *as_flags({"training.steps": 100_000, "orchestrator.replicas": 2}))
 
     assert run.wait(END_S) == 2, run.tail()
-    assert "steps another optimizer (SGD)" in run.tail()
+    assert "with another optimizer (SGD)" in run.tail()
 
 
 BUFFERS_OF_EACH_RANK = """

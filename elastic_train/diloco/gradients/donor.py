@@ -60,7 +60,7 @@ class PieceDonor:
         if with_other and self._other is None and self._state.other is not None:
             tensors = self._state.other.export()
             header = {"outer_step": commit.outer_step, "commit": commit, "whole_hash": hash_tensors(tensors)}
-            self._other = Snapshot(header, {OTHER: tensors})
+            self._other = Snapshot(header | {"stepped_hash": self._state.stepped_hash()}, {OTHER: tensors})
         with self._changed:
             self._commit, self._is_offered = commit, True
             self._changed.notify_all()

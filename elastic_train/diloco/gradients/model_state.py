@@ -99,6 +99,11 @@ class ModelState:
     def hash(self) -> int:
         return self._with_frozen(hash_tensors(self._compared()))
 
+    def stepped_hash(self) -> int:
+        """Of what the optimizers change: the parameters and the moments."""
+        buffers = dict(self._buffers)
+        return hash_tensors({name: tensor for name, tensor in self._compared().items() if name not in buffers})
+
     def weights_hash(self) -> int:
         return self._with_frozen(hash_tensors(self.weights()))
 

@@ -15,6 +15,8 @@ If its frozen parameters are not those of the donors, it fetches theirs after th
 
 A script's other state, such as its schedule, changes by the script's own code, which the joiner cannot repeat for the
 steps that it follows. So it fetches that last of all, of the commit at which it joins, while its peers wait for it.
+That code may have changed the weights too, as by a clamp. A hash shows it, and the joiner then fetches all pieces of
+that commit once more.
 """
 
 from __future__ import annotations
@@ -54,6 +56,10 @@ _FROZEN_PIECE = Piece(PARTS, PARTS)
 """Stands for the frozen parameters. No step changes them, so they have no gradients and no outer step."""
 _OTHER_PIECE = Piece(0, 0)
 """Stands for ``ModelState.other``."""
+_FETCHED_AGAIN = (
+    "the others wait while a restarted replica copies all weights, as the optimizer's steps alone have not led to "
+    "theirs: if the script changes them, a hook of optimizer.register_step_post_hook spares that wait"
+)
 
 
 class _MissedStep(NamedTuple):
@@ -288,6 +294,9 @@ class PiecewiseHeal:
                 self.cancel()
             if self._replica_group.all((fetched := fetch.future.result()) is not None):
                 assert fetched is not None
+                is_equal = fetched.snapshot.header["stepped_hash"] == self._state.stepped_hash()
+                if not (self._replica_group.all(is_equal) or self._fetch_all_again()):
+                    return False
                 self._state.other.load(fetched.snapshot.sections[OTHER])
                 return True
         return False
@@ -311,6 +320,17 @@ class PiecewiseHeal:
             primary.slot, self._donor_bytes, self.outer_step, self._arrived_at - self._began, header["whole_hash"]
         )
         return header
+
+    def _fetch_all_again(self) -> bool:
+        """Return whether the holders have sent all pieces of the present commit. They wait meanwhile."""
+        self._connections.sync_events.note_once("fetched again", 0, _FETCHED_AGAIN)
+        self.restart(self.commit)
+        while not self.is_complete and self._failures <= len(self._holders):
+            self.follow(self.commit, self._holders)
+            while self.is_fetching:
+                self._hooks.on_wait()
+                self.poll(_POLL_S)
+        return self.is_complete
 
     def _optimize(self, step: AveragedStep, *, is_first_piece: bool) -> None:
         """Step the parameters that have gradients. Buffers, revision and data positions belong to the first piece."""

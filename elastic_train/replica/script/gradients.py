@@ -105,7 +105,8 @@ class EarlierGradients:
             if is_changed or not all(are_kept):
                 raise ConfigError(
                     "the script changes .grad after backward(), where the gradients of a step are summed in place: "
-                    "scale the loss instead, or change them in a hook of optimizer.register_step_pre_hook"
+                    "scale the loss instead, change them in a hook of optimizer.register_step_pre_hook, or leave out "
+                    "diloco.overlap_backward if that is set"
                 )
             return
         if used := [(earlier, each.grad) for each, earlier in pairs if each.grad is not None]:

@@ -1,25 +1,30 @@
 """Notices a script that trains with an optimizer that ``join`` has not got, as a GAN may for its discriminator.
 
-Nothing would average its gradients, so each replica would train a model of its own. An optimizer that serves only one
-batch, as for an adversarial perturbation, does no harm.
+Nothing would average its gradients, so each replica would train a model of its own. An inner loop does no harm if it
+begins anew with each batch, as for an adversarial perturbation. So what counts is whether a step finds its parameters
+or moments as an earlier batch has left them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from weakref import WeakKeyDictionary
 
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.utils.weak import WeakTensorKeyDictionary
+
+from elastic_train.tensors.samples import is_plain_float, some_numbers, spread
 
 
 class OtherOptimizers:
     """Watches all optimizers of the process while the script has its turn."""
 
     def __init__(self) -> None:
-        self._batches = 0
-        self._first_batch: WeakKeyDictionary[torch.optim.Optimizer, int] = WeakKeyDictionary()
+        self._stepped: dict[torch.optim.Optimizer, tuple[Sequence[torch.Tensor], bytes]] = {}
+        """For this batch: some parameters of each, and their numbers before its first step."""
+        self._left = WeakTensorKeyDictionary()
+        """By the first of those parameters: their numbers after the last batch that has changed them."""
         self._hook = ExitStack()
         self.problem = ""
         """Why the run cannot go on; empty if it can."""
@@ -27,10 +32,10 @@ class OtherOptimizers:
     @contextmanager
     def in_the_script(self) -> Iterator[None]:
         """Wrap the script's work on a batch."""
-        self._batches += 1
         with self._hook:
             self._watch()
             yield
+        self._note_what_is_left()
 
     @contextmanager
     def in_the_run(self) -> Iterator[None]:
@@ -43,9 +48,22 @@ class OtherOptimizers:
         self._hook.enter_context(register_optimizer_step_pre_hook(self._on_step))
 
     def _on_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        if self._first_batch.setdefault(optimizer, self._batches) != self._batches:
+        trained = [each for group in optimizer.param_groups for each in group["params"] if each.grad is not None]
+        if optimizer in self._stepped or not (watched := spread(list(filter(is_plain_float, trained)))):
+            return
+        numbers = some_numbers(watched)
+        self._stepped[optimizer] = watched, numbers
+        moments = optimizer.state.get(watched[0], {}).values()
+        has_moments = watched[0] in self._left and any(isinstance(each, torch.Tensor) for each in moments)
+        if has_moments or self._left.get(watched[0]) == numbers:
             self.problem = (
-                f"the script steps another optimizer ({type(optimizer).__name__}), whose gradients the replicas do not "
-                "average: pass join a list of all optimizers, with all modules in one nn.ModuleList. If it serves only "
-                "one batch at a time, make it anew for each"
+                f"the script trains parameters from batch to batch with another optimizer ({type(optimizer).__name__})"
+                ", whose gradients the replicas do not average: pass join a list of all optimizers, with all modules "
+                "in one nn.ModuleList. In an inner loop, reset its parameters and make it anew for each batch"
             )
+
+    def _note_what_is_left(self) -> None:
+        stepped, self._stepped = self._stepped, {}
+        for watched, before in stepped.values():
+            if (numbers := some_numbers(watched)) != before:
+                self._left[watched[0]] = numbers

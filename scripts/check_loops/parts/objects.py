@@ -120,6 +120,14 @@ STATE = Group(
             after_step="visits[step % 7] += step\nfirst_sum += whole(model.head.weight)",
         ),
         Part(
+            "weights_changed_by_hand",
+            after_step="""
+                for parameter in model.parameters():
+                    if parameter.requires_grad:
+                        parameter.data.mul_(1 + 2**-6).clamp_(-0.75, 0.75)
+            """,
+        ),
+        Part(
             "own_class",
             top="""
                 class Tracker:

@@ -51,6 +51,7 @@ from elastic_train.replica.training_state import StepCounters, TrainingState, lo
 from elastic_train.runtime import LONGEST_PAUSE_S
 from elastic_train.tensors.whole_matrices import Fusion
 from scripts.explore.kernel import KERNEL
+from scripts.explore.schedule import MEDDLE
 from scripts.explore.stand_ins import disk
 from scripts.explore.stand_ins.collectives import DISTRIBUTED
 from scripts.explore.threads import sleep
@@ -271,6 +272,8 @@ class Trainer:
             has_stepped = steps.step(None if next_pass is None else self._run_pass(next_pass))
             if has_stepped and self._script is not None:
                 self._script.heard[self._training or self.state.counters.step] += 1
+                if MEDDLE in self.context.config.job.script:
+                    self._optimizer.state[self._parameters[0]]["by_script"] = torch.tensor(self.state.counters.step)
         assert steps.end is not None
         return steps.end
 

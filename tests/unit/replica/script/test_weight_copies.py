@@ -14,7 +14,6 @@ from torch.optim.swa_utils import AveragedModel
 
 import elastic_train
 from elastic_train.config import ConfigError
-from elastic_train.replica.script.other_optimizers import OtherOptimizers
 from elastic_train.replica.script.variables import reached_from
 from elastic_train.replica.script.weight_copies import WeightCopies
 
@@ -204,20 +203,3 @@ def test_the_search_runs_no_code_of_the_script_s_objects_and_ends_in_any_graph()
     found = reached_from({"gone": gone, "proxy": Proxy(), "node": node, "data": [[]] * 1_000_000}, [])
 
     assert [each.path for each in found if each.value is target] == ["node.entries['target']"]
-
-
-@pytest.mark.parametrize("kind", ["kept", "made for each batch", "stepped by the run"])
-def test_another_optimizer_may_serve_one_batch_or_the_run(kind):
-    others, optimizer = OtherOptimizers(), torch.optim.SGD([torch.zeros(1)])
-
-    for _ in range(2):
-        assert not others.problem
-        optimizer = torch.optim.SGD([torch.zeros(1)]) if kind == "made for each batch" else optimizer
-        with others.in_the_script():
-            with others.in_the_run():
-                optimizer.step()
-            for _ in range(0 if kind == "stepped by the run" else 3):
-                optimizer.step()
-        optimizer.step()
-
-    assert ("steps another optimizer (SGD)" in others.problem) == (kind == "kept")

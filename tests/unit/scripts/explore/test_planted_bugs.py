@@ -39,6 +39,7 @@ CAUGHT_BY = {
     "commit_wait_ignores_drains": ("waits_end", 571),
     "heal_trusts_its_frozen_weights": ("one_model", 116),
     "joiner_keeps_its_script_state": ("script_state", 96),
+    "joiner_trusts_its_own_steps": ("no_commit_is_lost", 549),
     "snapshot_keeps_no_script_state": ("progress", 944),
     "no_script_concludes": ("script_state", 8),
     "a_stage_s_checkpoint_is_pruned": ("stages", 74),

@@ -1,0 +1,38 @@
+import pytest
+import torch
+
+from elastic_train.replica.script.other_optimizers import OtherOptimizers
+
+
+@pytest.mark.parametrize("keeps_optimizer", [False, True])
+@pytest.mark.parametrize("kind", ["trained on", "reset for each batch", "without a gradient", "stepped by the run"])
+def test_another_optimizer_must_not_train_on_from_batch_to_batch(kind, keeps_optimizer):
+    others, weight = OtherOptimizers(), torch.zeros(3)
+    weight.grad = torch.full((3,), float(kind != "without a gradient"))
+    optimizer = torch.optim.SGD([weight])
+
+    for _ in range(2):
+        assert not others.problem
+        with others.in_the_script():
+            optimizer = optimizer if keeps_optimizer else torch.optim.SGD([weight])
+            if kind == "reset for each batch":
+                weight.zero_()
+            with others.in_the_run():
+                if kind == "stepped by the run":
+                    optimizer.step()
+            for _ in range(0 if kind == "stepped by the run" else 3):
+                optimizer.step()
+
+    assert ("another optimizer (SGD)" in others.problem) == (kind == "trained on")
+
+
+def test_nor_may_it_keep_its_moments():
+    others, weight = OtherOptimizers(), torch.zeros(3)
+    weight.grad, optimizer = torch.ones(3), torch.optim.Adam([weight])
+
+    for _ in range(2):
+        with others.in_the_script():
+            weight.zero_()
+            optimizer.step()
+
+    assert "another optimizer (Adam)" in others.problem
