@@ -157,8 +157,10 @@ class ScriptLoop:
                 "several steps with repeat=STEPS"
             )
         with self._on_host(), self._other_optimizers.in_the_run():
-            is_new = self._take_pass(loss, weight)
+            assert self._copies is not None
             assert self._once_a_step is not None
+            self._copies.end_pass()
+            is_new = self._take_pass(loss, weight)
             if not (is_new or self._is_warming_up):
                 self._once_a_step.watch(self.step_number)
         tell_accelerate(ends_step=is_new)
@@ -267,7 +269,7 @@ class ScriptLoop:
         )
         self._copies = copies = self._find_copies(parts, state_with({}), given)
         self._state = state = state_with({"run": parts}, copies=copies, before_export=data.find_changed_entries)
-        self._once_a_step = OnceAStep(parts, state_with({}, copies=copies), self._group)
+        self._once_a_step = OnceAStep(parts, state_with({}, copies=copies, only_averages=True), self._group)
         if thread is None:
             self._alone = LoopAlone(parts, self._group.rank)
             return parts
@@ -372,6 +374,8 @@ class ScriptLoop:
             yield from self._lend(read)
 
     def _lend(self, batch: Any) -> Iterator[Any]:
+        assert self._copies is not None
+        self._copies.begin_pass()
         tell_accelerate(ends_step=True)
         try:
             with self._other_optimizers.in_the_script():

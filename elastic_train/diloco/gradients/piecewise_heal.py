@@ -24,7 +24,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -58,7 +58,8 @@ _OTHER_PIECE = Piece(0, 0)
 """Stands for ``ModelState.other``."""
 _FETCHED_AGAIN = (
     "the others wait while a restarted replica copies all weights, as the optimizer's steps alone have not led to "
-    "theirs: if the script changes them, a hook of optimizer.register_step_post_hook spares that wait"
+    "theirs: to spare that wait, change weights in a hook of optimizer.register_step_post_hook, and only those "
+    "that have a .grad"
 )
 
 
@@ -283,23 +284,15 @@ class PiecewiseHeal:
         """Fetch and load a script's other state, after all pieces. Return False if no holder of the commit sends it."""
         if self._state.other is None:
             return True
-        # The holders may differ in it, so all must come from one.
-        for holder in self._holders:
-            offer = DonorOffer(outer_step=self.outer_step, state_hash=0, donors=(holder,))
-            fetch = self._fetch = _PieceFetch(_OTHER_PIECE, self.commit, offer, self._connections.peers, _unreported)
-            try:
-                while not self._replica_group.all(bool(runtime.wait([fetch.future], _POLL_S).done)):
-                    self._hooks.on_wait()
-            finally:
-                self.cancel()
-            if self._replica_group.all((fetched := fetch.future.result()) is not None):
-                assert fetched is not None
-                is_equal = fetched.snapshot.header["stepped_hash"] == self._state.stepped_hash()
-                if not (self._replica_group.all(is_equal) or self._fetch_all_again()):
-                    return False
-                self._state.other.load(fetched.snapshot.sections[OTHER])
-                return True
-        return False
+        # The peers have to wait for this, however long it takes: after their next step it would begin anew.
+        with self._connections.grace.computing(self._hooks.on_wait) as on_progress:
+            if (other := self._fetch_other_state(on_progress)) is None:
+                return False
+            is_equal = other.header["stepped_hash"] == self._state.stepped_hash()
+            if not (self._replica_group.all(is_equal) or self._fetch_all_again(on_progress)):
+                return False
+            self._state.other.load(other.sections[OTHER])
+        return True
 
     def notify_donor(self) -> None:
         """Tell the donor that the state is complete, unless it knows that."""
@@ -321,15 +314,32 @@ class PiecewiseHeal:
         )
         return header
 
-    def _fetch_all_again(self) -> bool:
-        """Return whether the holders have sent all pieces of the present commit. They wait meanwhile."""
+    def _fetch_other_state(self, on_progress: Callable[[], None]) -> Snapshot | None:
+        # The holders may differ in it, so all must come from one.
+        for holder in self._holders:
+            offer = DonorOffer(outer_step=self.outer_step, state_hash=0, donors=(holder,))
+            fetch = self._fetch = _PieceFetch(_OTHER_PIECE, self.commit, offer, self._connections.peers, _unreported)
+            try:
+                while not self._replica_group.all(bool(runtime.wait([fetch.future], _POLL_S).done)):
+                    on_progress()
+            finally:
+                self.cancel()
+            if self._replica_group.all((fetched := fetch.future.result()) is not None):
+                assert fetched is not None
+                return fetched.snapshot
+        return None
+
+    def _fetch_all_again(self, on_progress: Callable[[], None]) -> bool:
+        """Return whether the holders have sent all pieces of the present commit."""
         self._connections.sync_events.note_once("fetched again", 0, _FETCHED_AGAIN)
+        frozen = self._frozen
         self.restart(self.commit)
-        while not self.is_complete and self._failures <= len(self._holders):
+        while self._loaded < PARTS and self._failures <= len(self._holders):
             self.follow(self.commit, self._holders)
             while self.is_fetching:
-                self._hooks.on_wait()
+                on_progress()
                 self.poll(_POLL_S)
+        self._frozen, self._lacks_frozen = frozen, False
         return self.is_complete
 
     def _optimize(self, step: AveragedStep, *, is_first_piece: bool) -> None:

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from weakref import WeakSet
 
 import torch
-from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.weak import WeakTensorKeyDictionary
 
 from elastic_train.tensors.samples import is_plain_float, some_numbers, spread
@@ -23,8 +24,11 @@ class OtherOptimizers:
     def __init__(self) -> None:
         self._stepped: dict[torch.optim.Optimizer, tuple[Sequence[torch.Tensor], bytes]] = {}
         """For this batch: some parameters of each, and their numbers before its first step."""
+        self._changed: dict[torch.Tensor, bytes] = {}
+        """By the first of those parameters: their numbers after its last step."""
         self._left = WeakTensorKeyDictionary()
-        """By the first of those parameters: their numbers after the last batch that has changed them."""
+        """The same, of earlier batches."""
+        self._earlier: WeakSet[torch.optim.Optimizer] = WeakSet()
         self._hook = ExitStack()
         self.problem = ""
         """Why the run cannot go on; empty if it can."""
@@ -35,7 +39,10 @@ class OtherOptimizers:
         with self._hook:
             self._watch()
             yield
-        self._note_what_is_left()
+        self._earlier |= self._stepped.keys()
+        for parameter, numbers in self._changed.items():
+            self._left[parameter] = numbers
+        self._stepped, self._changed = {}, {}
 
     @contextmanager
     def in_the_run(self) -> Iterator[None]:
@@ -45,25 +52,25 @@ class OtherOptimizers:
         self._watch()
 
     def _watch(self) -> None:
-        self._hook.enter_context(register_optimizer_step_pre_hook(self._on_step))
+        self._hook.enter_context(register_optimizer_step_pre_hook(self._before_step))
+        self._hook.enter_context(register_optimizer_step_post_hook(self._after_step))
 
-    def _on_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        trained = [each for group in optimizer.param_groups for each in group["params"] if each.grad is not None]
-        if optimizer in self._stepped or not (watched := spread(list(filter(is_plain_float, trained)))):
+    def _before_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        trained = [each for group in optimizer.param_groups for each in group["params"] if is_plain_float(each)]
+        if optimizer in self._stepped or not (watched := spread(trained)):
             return
         numbers = some_numbers(watched)
         self._stepped[optimizer] = watched, numbers
-        moments = optimizer.state.get(watched[0], {}).values()
-        has_moments = watched[0] in self._left and any(isinstance(each, torch.Tensor) for each in moments)
-        if has_moments or self._left.get(watched[0]) == numbers:
+        moments = (each for state in optimizer.state.values() if isinstance(state, dict) for each in state.values())
+        has_moments = optimizer in self._earlier and any(isinstance(each, torch.Tensor) for each in moments)
+        if has_moments or (watched[0] in self._left and self._left[watched[0]] == numbers):
             self.problem = (
                 f"the script trains parameters from batch to batch with another optimizer ({type(optimizer).__name__})"
                 ", whose gradients the replicas do not average: pass join a list of all optimizers, with all modules "
                 "in one nn.ModuleList. In an inner loop, reset its parameters and make it anew for each batch"
             )
 
-    def _note_what_is_left(self) -> None:
-        stepped, self._stepped = self._stepped, {}
-        for watched, before in stepped.values():
-            if (numbers := some_numbers(watched)) != before:
-                self._left[watched[0]] = numbers
+    def _after_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        watched, before = self._stepped.get(optimizer, ((), b""))
+        if (numbers := some_numbers(watched)) != before:
+            self._changed[watched[0]] = numbers

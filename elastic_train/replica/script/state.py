@@ -64,6 +64,7 @@ class ScriptState:
         stand_ins: Mapping[str, Any] = MappingProxyType({}),
         shared: Callable[[], Mapping[str, Any]] = dict,
         copies: WeightCopies | None = None,
+        only_averages: bool = False,
         before_export: Callable[[], None] = lambda: None,
     ) -> None:
         """
@@ -75,6 +76,7 @@ class ScriptState:
             stand_ins: for some keys of that, the object to carry instead, such as an empty dict.
             shared: returns the tensors and optimizers that the run carries itself, by name.
             copies: each is carried once it has changed, here or in the state that is loaded.
+            only_averages: whether to leave out the copies that the script works on in its passes.
             before_export: completes the objects' state, where that is too slow for a mere check.
 
         Raises:
@@ -85,7 +87,7 @@ class ScriptState:
         self._device = device
         self._shared = shared
         self._group = group
-        self._copies = copies
+        self._copies, self._only_averages = copies, only_averages
         self._before_export = before_export
         self._first_names = list(self._named())
         for name, value in self._named().items():
@@ -192,7 +194,11 @@ class ScriptState:
             variable = name.removeprefix(_COPY)
             if self._copies is not None and variable in self._copies.objects:
                 self._copies.take_in(variable)
-                load(name, self._copies.objects[variable])
+                try:
+                    load(name, self._copies.objects[variable])
+                except Exception as error:
+                    # A module loads what fits before it raises, as for a cache that only the peer's has.
+                    read_monitor.current().note(f"warning: the script's `{variable}` was not loaded whole ({error!r})")
             else:
                 text = f"warning: the run has carried the script's `{variable}`, which is not there before the loop"
                 read_monitor.current().note(text)
@@ -209,7 +215,8 @@ class ScriptState:
             encoder.problems.append("a key of the state is no string: give each entry a name")
         problems = len(encoder.problems)
         if self._copies is not None:
-            for name, value in (self._copies.objects if with_unchanged else self._copies.changed).items():
+            copies = self._copies.objects if with_unchanged else self._copies.changed(self._only_averages)
+            for name, value in copies.items():
                 content[_COPY + name] = encoder.encode(value, _COPY + name)
         # The script has not asked for a copy to be carried, so what else that holds must not end the run.
         del encoder.problems[problems:]

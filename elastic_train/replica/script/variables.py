@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -42,7 +43,9 @@ def reached_from(variables: Mapping[str, Any], known: Iterable[Any]) -> list[Fou
         if id(each.value) not in seen and _is_of_interest(each.value):
             seen.add(id(each.value))
             found.append(each)
-            unseen += ((inner, depth - 1) for inner in (_inside(each) if depth else ()))
+            # The script may have any object, such as a module that is not hashable.
+            with suppress(Exception):
+                unseen += ((inner, depth - 1) for inner in (_inside(each) if depth else ()))
     return found
 
 
@@ -75,7 +78,7 @@ def _inside(outer: Found) -> Iterator[Found]:
         for key, entry in entries_of(value, _MOST_ENTRIES):
             yield Found(f"{outer.path}[{key!r}]" if type(key) in (str, int) else f"{outer.path}[...]", entry)
     elif issubclass(kind, nn.Module):
-        for path, module in value.named_modules(prefix=outer.path) if "_modules" in attributes_of(value) else ():
+        for path, module in value.named_modules(prefix=outer.path):
             for name, attribute in list(attributes_of(module).items()):
                 # What is private is torch's, and a tensor may be a weight that each pass computes, as with pruning.
                 if name[0] != "_" and not issubclass(type(attribute), torch.Tensor):

@@ -24,6 +24,7 @@ from elastic_train.tensors.samples import is_plain_float, some_numbers, spread
 from elastic_train.tensors.shards import local, reshard
 
 _MOST_COPIES, _MOST_ENTRIES, _DEPTH = 16, 10_000, 3
+_NUMBERS = (bool, int, float)
 _Getter = Callable[[], Any]
 """Returns the tensor that is in a place by then."""
 
@@ -41,27 +42,44 @@ class WeightCopies:
         self.objects: dict[str, Any] = {}
         """What a state needs to carry each copy, and its counts, by the script's names."""
         self._watched: dict[str, tuple[Sequence[_Getter], bytes]] = {}
+        """Those that have not changed, with their first numbers."""
+        self._averages: dict[str, tuple[Sequence[_Getter], bytes]] = {}
+        """Those that have, but never in a pass, with their numbers at the beginning of the last one."""
+        self._counts: dict[str, list[str]] = {}
         copies: dict[str, tuple[Found, list[_Getter]]] = {}
         modules, covered = set(model.modules()), set[str]()
         for found in objects:
             is_part = found.owner is None and found.path.rpartition("[")[0] in covered
             if is_part and not isinstance(found.value, nn.Module):
                 covered.add(found.path)
-            elif getters := self._getters(found, modules):
-                covered.add(found.path)
-                copies[found.path] = found, getters
+                continue
+            # The script may have any object, such as a module that is not hashable.
+            with suppress(Exception):
+                if getters := self._getters(found, modules):
+                    covered.add(found.path)
+                    copies[found.path] = found, getters
         for found, getters in sorted(copies.values(), key=lambda each: _likeness(*each), reverse=True)[:_MOST_COPIES]:
             self._watch(found, spread(getters))
         self._is_idle = not group.any(bool(self.objects))
 
-    @property
-    def changed(self) -> dict[str, Any]:
-        """The ``objects`` that have to travel."""
-        taken = ((name, value) for name, value in self.objects.items() if name not in self._watched)
-        return {name: value for name, value in taken if not isinstance(value, _Counts) or value.state_dict()}
+    def changed(self, only_averages: bool) -> dict[str, Any]:
+        """Return the ``objects`` that have to travel."""
+        names = [name for name in self.objects if name not in self._watched]
+        if only_averages:
+            names = [each for name in self._averages for each in (name, *self._counts[name])]
+        objects = ((name, self.objects[name]) for name in names)
+        return {name: value for name, value in objects if not isinstance(value, _Counts) or value.state_dict()}
 
     def take_in(self, name: str) -> None:
-        self._watched.pop(name, None)
+        if name in self._watched:
+            self._averages[name] = self._watched.pop(name)
+
+    def begin_pass(self) -> None:
+        self._averages = {name: (getters, _look(getters)) for name, (getters, _) in self._averages.items()}
+
+    def end_pass(self) -> None:
+        """What a pass changes is no average. The script may well reset it after each batch."""
+        self._averages = {name: each for name, each in self._averages.items() if _look(each[0]) == each[1]}
 
     def look(self) -> None:
         """Call it after the script's lines that follow a step."""
@@ -77,24 +95,26 @@ class WeightCopies:
 
     def release(self) -> None:
         """Let the script free them."""
-        self.objects, self._watched = {}, {}
+        self.objects, self._watched, self._averages = {}, {}, {}
 
     def _watch(self, found: Found, getters: Sequence[_Getter]) -> None:
         self.objects[found.path] = found.value if found.owner is None else _Attribute(found)
         self._watched[found.path] = getters, _look(getters)
         owners = {} if found.owner is None else {found.path.rpartition(".")[0]: found.owner}
         owners |= {found.path: found.value} if isinstance(found.value, nn.Module) else {}
+        self._counts[found.path] = []
         for path, owner in owners.items():
             attributes = attributes_of(owner)
             # An object with an optimizer is the script's trainer, whose counts and flags may be one replica's.
             if not any(issubclass(type(each), torch.optim.Optimizer) for each in list(attributes.values())):
                 self.objects[f"{path}.*"] = _Counts(attributes)
+                self._counts[found.path].append(f"{path}.*")
 
     def _getters(self, found: Found, of_model: set[nn.Module]) -> list[_Getter]:
         """Return one for each matrix."""
         key = found.attribute
         root = {key: found.value} if found.owner is None else attributes_of(found.owner)
-        if isinstance(found.value, nn.Module) and "_modules" in attributes_of(found.value):
+        if isinstance(found.value, nn.Module):
             # Otherwise FSDP may show parameters that it has gathered, and will free.
             reshard(found.value)
             modules = [each for each in found.value.modules() if each not in of_model]
@@ -125,18 +145,19 @@ class _Counts:
     def __init__(self, attributes: dict[str, Any]) -> None:
         self._attributes = attributes
         self._first = self._numbers()
-        self._tensors = [name for name, each in list(attributes.items()) if _is_count(each)]
 
     def state_dict(self) -> dict[str, Any]:
-        changed = {name: value for name, value in self._numbers().items() if value != self._first.get(name)}
-        return changed | {name: self._attributes.get(name) for name in self._tensors}
+        changed = (name for name, number in self._numbers().items() if number != self._first.get(name))
+        return {name: self._attributes[name] for name in changed}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self._attributes.update({**self._first, **state})
+        plain = {name: first for name, first in self._first.items() if type(self._attributes.get(name)) in _NUMBERS}
+        self._attributes.update({**plain, **state})
 
     def _numbers(self) -> dict[str, Any]:
-        numbers = ((name, each) for name, each in list(self._attributes.items()) if type(each) in (bool, int, float))
-        return {name: each for name, each in numbers if name != "training"}
+        attributes = [(name, each) for name, each in list(self._attributes.items()) if name != "training"]
+        plain = {name: each for name, each in attributes if type(each) in _NUMBERS}
+        return plain | {name: each.item() for name, each in attributes if _is_count(each)}
 
 
 def matrix_shapes(parameters: Iterable[torch.Tensor]) -> set[torch.Size]:
@@ -154,7 +175,11 @@ def _is_tensor(value: Any) -> bool:
 
 
 def _is_count(value: Any) -> bool:
-    return type(value) is torch.Tensor and not (value.is_nested or value.requires_grad) and value.numel() == 1
+    return (
+        type(value) is torch.Tensor
+        and not (value.is_nested or value.is_meta or value.requires_grad)
+        and value.numel() == 1
+    )
 
 
 def _look(getters: Iterable[_Getter]) -> bytes:
@@ -178,6 +203,6 @@ def _entries_in(value: Any, depth: int) -> Iterator[tuple[tuple[Any, ...], Any]]
     entries = entries_of(value, _MOST_ENTRIES + 1)
     for key, entry in entries if len(entries) <= _MOST_ENTRIES else ():
         # A list of tokens, say.
-        if type(entry) in (bool, int, float, str) and not issubclass(type(value), dict):
+        if type(entry) in (*_NUMBERS, str) and not issubclass(type(value), dict):
             return
         yield from (((key, *keys), inner) for keys, inner in _entries_in(entry, depth - 1))

@@ -36,3 +36,22 @@ def test_nor_may_it_keep_its_moments():
             optimizer.step()
 
     assert "another optimizer (Adam)" in others.problem
+
+
+@pytest.mark.parametrize("kind", [torch.optim.Adagrad, torch.optim.LBFGS])
+def test_an_inner_loop_may_make_its_optimizer_anew_and_reset_its_parameters_afterwards(kind):
+    others, weight = OtherOptimizers(), torch.zeros(3, requires_grad=True)
+
+    def closure():
+        weight.grad = None
+        (loss := (weight - 1).square().sum()).backward()
+        return loss
+
+    for number in range(3):
+        with others.in_the_script():
+            optimizer = kind([weight])
+            for _ in range(2):
+                optimizer.step(closure)
+            weight.data.fill_(-number)
+
+    assert not others.problem

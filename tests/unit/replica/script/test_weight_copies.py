@@ -59,6 +59,10 @@ class Learner(Late):
         self.optimizer = torch.optim.SGD(model.parameters())
 
 
+class Unhashable(nn.Module):
+    __hash__ = None
+
+
 def lerp(means, model):
     for mean, weight in zip(means, model.parameters(), strict=False):
         mean.data.lerp_(weight.detach(), 0.5)
@@ -127,9 +131,22 @@ def test_a_restart_gets_a_copy_that_has_changed(kind, first_step):
         (lambda model: [model.weight.detach().T.T], lambda *_: None),
         (lambda model: torch.zeros_like(model.bias), lambda own, *_: own.add_(1)),
         (lambda model: [nn.LazyLinear(2), torch.ones(2, 3).to_sparse(), torch.ones(2, 3, device="meta")], lambda *_: 0),
+        (lambda _: Unhashable(), lambda *_: None),
+        (Late, lambda *_: None),
         (Learner, lambda own, model, _: own.update(model)),
     ],
-    ids=["reference", "cast", "state_dict", "wrapper", "view", "statistic", "without values", "a trainer's counts"],
+    ids=[
+        "reference",
+        "cast",
+        "state_dict",
+        "wrapper",
+        "view",
+        "statistic",
+        "without values",
+        "unhashable",
+        "constant numbers",
+        "a trainer's counts",
+    ],
 )
 def test_what_does_not_change_or_is_the_model_itself_does_not_travel(make, after_step):
     assert carried(script(make, after_step)[1]) == []
@@ -183,6 +200,37 @@ def test_with_accumulation_only_a_copy_that_follows_each_batch_is_refused(kind, 
             run.step(loss)
             if run.step_number > 5 and run.step_number % every == 0:
                 update(own, model)
+
+
+def test_a_copy_that_passes_work_on_may_be_reset_after_each_batch():
+    model = nn.Linear(3, 2)
+    fast = copy.deepcopy(model)
+
+    with elastic_train.join(model, torch.optim.SGD(model.parameters(), 0.1), steps=20) as run:
+        for batch in run.batches(torch.ones(4, 3), 2, accumulate=2):
+            assert torch.equal(fast.weight, model.weight)
+            fast.weight.data += 1
+            (loss := model(batch).mean()).backward()
+            run.step(loss)
+            fast.load_state_dict(model.state_dict())
+
+    assert run.step_number == 20
+
+
+def test_a_copy_is_loaded_as_far_as_it_fits():
+    def make(model):
+        sampler = copy.deepcopy(model)
+        sampler.register_buffer("cache", None)
+        return sampler
+
+    def sample(sampler, model, _):
+        lerp(sampler.parameters(), model)
+        sampler.cache = torch.ones(1)
+
+    sampler, stored = script(make, sample)
+    restarted, _ = script(make, lambda *_: None, steps=1, stored=stored)
+
+    assert torch.equal(restarted.weight, sampler.weight)
 
 
 def test_the_search_runs_no_code_of_the_script_s_objects_and_ends_in_any_graph():
