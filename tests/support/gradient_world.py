@@ -23,6 +23,7 @@ from elastic_train.diloco.interval import Trained
 from elastic_train.diloco.revision import Revision
 from tests.support.elastic_world import CONFIG, Replica, World
 from tests.support.steps import run_through
+from tests.support.waiting import wait_until
 
 GRADIENTS = replace(CONFIG, averaging="gradients", max_retries=4)
 SHAPE = BatchShape(replicas=3, passes=2, pass_tokens=8)
@@ -147,3 +148,18 @@ def gradient_world(
         patch.setenv("GLOO_SOCKET_IFNAME", "lo")
         with contextlib.closing(World(SHAPE.replicas, config, steps=steps, replica_class=replica_class)) as run:
             yield run
+
+
+def rejoin(run: World, joiner: GradientReplica, steps: int) -> None:
+    """Let replica 1 join the two others, and all train until that step."""
+    run.lighthouse.expect(*range(SHAPE.replicas))
+
+    def go_on(replica: GradientReplica) -> None:
+        if replica is joiner:
+            replica.engine.join()
+            replica.engine.settled()
+        else:
+            wait_until(lambda: replica.connections.peers.awaits_quorum_outside([(0, 0), (2, 0)]))
+        replica.until_step(steps)
+
+    run.each(go_on)

@@ -17,9 +17,17 @@ from elastic_train.diloco.gradients.shares import MicroBatch
 from elastic_train.lighthouse.members import CommitId, RunChange
 from elastic_train.replica.script.buffers import OtherBuffers
 from elastic_train.replica.script.norm_statistics import Place
-from tests.support.elastic_world import TIMEOUT_S, World
-from tests.support.gradient_world import GRADIENTS, MAX_NORM, SHAPE, GradientReplica, gradient_world, make_model, sample
-from tests.support.waiting import wait_until
+from tests.support.elastic_world import TIMEOUT_S
+from tests.support.gradient_world import (
+    GRADIENTS,
+    MAX_NORM,
+    SHAPE,
+    GradientReplica,
+    gradient_world,
+    make_model,
+    rejoin,
+    sample,
+)
 
 ALL = range(SHAPE.replicas)
 
@@ -43,21 +51,6 @@ def check_against_one_process(replica: GradientReplica, slots_of_steps: Iterable
         torch.testing.assert_close(own, expected.float(), rtol=0.0, atol=1e-6)
         moments = {key: moment.float() for key, moment in optimizer.state[expected].items()}
         torch.testing.assert_close(replica.optimizer.state[own], moments, rtol=1e-4, atol=1e-7)
-
-
-def rejoin(run: World, joiner: GradientReplica, steps: int) -> None:
-    """Let replica 1 join the two others, and all train until that step."""
-    run.lighthouse.expect(*ALL)
-
-    def go_on(replica: GradientReplica) -> None:
-        if replica is joiner:
-            replica.engine.join()
-            replica.engine.settled()
-        else:
-            wait_until(lambda: replica.connections.peers.awaits_quorum_outside([(0, 0), (2, 0)]))
-        replica.until_step(steps)
-
-    run.each(go_on)
 
 
 class WithFrozen(GradientReplica):

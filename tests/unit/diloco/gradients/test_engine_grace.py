@@ -5,7 +5,8 @@ from dataclasses import replace
 from unittest import mock
 
 from elastic_train.diloco.engine import SyncKind
-from tests.support.gradient_world import GRADIENTS, GradientReplica, gradient_world
+from elastic_train.diloco.gradients.donor import OTHER
+from tests.support.gradient_world import GRADIENTS, GradientReplica, gradient_world, rejoin
 from tests.support.waiting import wait_until
 
 GRACE = replace(GRADIENTS, grace_s=0.04)
@@ -55,3 +56,27 @@ def test_the_wait_in_the_first_step_of_other_participants_does_not_count() -> No
         assert run.each(meet, survivors) == [SyncKind.DEALT] * 2
 
         assert [counts_wait([waiting], late, step) for step in (3, 4)] == [False, True]
+
+
+def test_a_joiner_is_not_late_while_it_fetches_a_script_s_state() -> None:
+    with gradient_world(30, replace(GRADIENTS, grace_s=0.5)) as run:
+        run.each(lambda replica: replica.until_step(2))
+        run.kill(1)
+        run.each(lambda replica: replica.until_step(3), run.replicas[::2])
+        joiner, reports = run.restart(1), []
+        for replica in run.replicas:
+            replica.engine._state.other = mock.Mock(export=dict)
+        fetch = joiner.connections.peers.fetch
+
+        def fetch_slowly(offer, sections, *arguments, **options):
+            if sections == [OTHER]:
+                with mock.patch.object(joiner.registry_client, "report_wait", return_value=()) as report:
+                    wait_until(lambda: report.call_count > REPORTS)
+                reports.extend(call.args[0].waited_s for call in report.call_args_list)
+            return fetch(offer, sections, *arguments, **options)
+
+        with mock.patch.object(joiner.connections.peers, "fetch", fetch_slowly):
+            rejoin(run, joiner, 30)
+
+        assert set(reports) == {None}
+        joiner.engine._state.other.load.assert_called_once()
