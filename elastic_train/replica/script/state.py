@@ -42,7 +42,7 @@ _TIME_PER_CHECK = 200
 """The training between two searches for problems takes this many times as long as a search."""
 
 
-class Entry(NamedTuple):
+class StateEntry(NamedTuple):
     """One object of a state."""
 
     plain: str
@@ -148,14 +148,16 @@ class ScriptState:
         self._check_every = self._steps_to_check = every
         return problem
 
-    def entries(self) -> dict[str, Entry]:
+    def entries(self) -> dict[str, StateEntry]:
         """Return its objects by name, to compare them."""
         content, encoder = self._encode()
 
         def tensors_of(name: str) -> dict[str, torch.Tensor]:
             return {at: each for at, each in encoder.tensors.items() if at == name or at.startswith(f"{name}[")}
 
-        return {name: Entry(json.dumps(content[name]), tensors_of(name), name.startswith(_COPY)) for name in content}
+        return {
+            name: StateEntry(json.dumps(content[name]), tensors_of(name), name.startswith(_COPY)) for name in content
+        }
 
     def plain_values(self) -> list[str]:
         """Return all but the tensors, of what the script itself has put into its state."""
