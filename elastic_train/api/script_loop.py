@@ -29,13 +29,16 @@ from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.incarnation import TrainEnd
 from elastic_train.replica.script.data import OwnData, ScriptData, StepShape
 from elastic_train.replica.script.loader import ScriptLoader
+from elastic_train.replica.script.lost_averages import LostAverages
+from elastic_train.replica.script.matrices import Matrices
 from elastic_train.replica.script.once_a_step import OnceAStep
 from elastic_train.replica.script.other_optimizers import OtherOptimizers
 from elastic_train.replica.script.state import ScriptState
 from elastic_train.replica.script.step import ScriptStep, run_evaluation
-from elastic_train.replica.script.variables import reached_from, script_variables
+from elastic_train.replica.script.variables import Found, reached_from, script_variables
 from elastic_train.replica.script.weight_copies import WeightCopies
 from elastic_train.replica.steps import Pass, Steps
+from elastic_train.tensors.shards import reshard
 
 if TYPE_CHECKING:
     from elastic_train.data.loader import Batch
@@ -80,6 +83,7 @@ class ScriptLoop:
         self._state: ScriptState | None = None
         self._once_a_step: OnceAStep | None = None
         self._copies: WeightCopies | None = None
+        self._lost_averages: LostAverages | None = None
         self._other_optimizers = OtherOptimizers()
         self._finished: FinishedStage | None = None
         """None unless the run has trained this stage before the process came to it."""
@@ -157,9 +161,7 @@ class ScriptLoop:
                 "several steps with repeat=STEPS"
             )
         with self._on_host(), self._other_optimizers.in_the_run():
-            assert self._copies is not None
             assert self._once_a_step is not None
-            self._copies.end_pass()
             is_new = self._take_pass(loss, weight)
             if not (is_new or self._is_warming_up):
                 self._once_a_step.watch(self.step_number)
@@ -267,9 +269,8 @@ class ScriptLoop:
             stand_ins=stand_ins,
             shared=parts.live_objects,
         )
-        self._copies = copies = self._find_copies(parts, state_with({}), given)
-        self._state = state = state_with({"run": parts}, copies=copies, before_export=data.find_changed_entries)
-        self._once_a_step = OnceAStep(parts, state_with({}, copies=copies, only_averages=True), self._group)
+        self._state = state = state_with({"run": parts}, before_export=data.find_changed_entries)
+        self._watch_objects(parts, state, state_with({}), given)
         if thread is None:
             self._alone = LoopAlone(parts, self._group.rank)
             return parts
@@ -288,13 +289,26 @@ class ScriptLoop:
             self._trainer.note(f"--training.steps {self._length} replaces the script's own {self._own_length} steps")
         return parts
 
-    def _find_copies(self, parts: ScriptStep, state: ScriptState, given: GivenData | None) -> WeightCopies:
-        """Look through the script's variables for what ``join`` has not got."""
+    def _watch_objects(self, parts: ScriptStep, state: ScriptState, own: ScriptState, given: GivenData | None) -> None:
+        """Look through the script's variables for what ``join`` has not got. ``own`` lacks the run's part."""
         known = [*self._optimizers, *([] if given is None else [given.dataset, given.loader])]
-        in_state = [each.value for each in reached_from({"state": self.state}, [*known, self._model])]
-        objects = reached_from(script_variables(), [*known, *in_state])
-        carried = [*parts.live_objects().values(), *state.own_tensors().values()]
-        return WeightCopies(objects, self._model, (t for t in carried if isinstance(t, torch.Tensor)), self._group)
+
+        def objects() -> list[Found]:
+            in_state = [each.value for each in reached_from({"state": self.state}, [*known, self._model])]
+            hooks = [[*each._optimizer_step_post_hooks.values()] for each in self._optimizers]
+            return reached_from(script_variables() | {"the optimizers' hooks": hooks}, [*known, *in_state])
+
+        def carried() -> list[Any]:
+            return [*parts.live_objects().values(), *(each for at in own.entries().values() for each in at.numbers)]
+
+        # Otherwise FSDP may show parameters that it has gathered, which would count as a copy.
+        reshard(self._model)
+        matrices = Matrices(parts.model)
+        self._copies = WeightCopies(objects(), matrices, [*self._model.parameters(), *carried()], self._group)
+        for each in (state, own):
+            each.add_copies(self._copies)
+        self._once_a_step = OnceAStep(parts, own, self._copies, matrices, self._group)
+        self._lost_averages = LostAverages(matrices, objects, carried)
 
     def _evaluate_as_the_script(self) -> float | torch.Tensor:
         assert self._evaluate is not None
@@ -333,7 +347,11 @@ class ScriptLoop:
         with closing(data), taking_over_accumulation():
             with self._on_host():
                 parts = self._begin(given, data)
-            with parts.optimizers.reserved(self._model, parts.gradients.may_zero), parts.gradients.watching():
+            with (
+                parts.optimizers.reserved(self._model, parts.gradients.may_zero),
+                parts.gradients.watching(),
+                self._other_optimizers.watching(),
+            ):
                 yield from self._hand_out(parts) if self._finished is None else self._pass_through(parts)
         self._end()
 
@@ -374,8 +392,6 @@ class ScriptLoop:
             yield from self._lend(read)
 
     def _lend(self, batch: Any) -> Iterator[Any]:
-        assert self._copies is not None
-        self._copies.begin_pass()
         tell_accelerate(ends_step=True)
         try:
             with self._other_optimizers.in_the_script():
@@ -441,14 +457,18 @@ class ScriptLoop:
         assert self._state is not None
         assert self._once_a_step is not None
         assert self._copies is not None
+        assert self._lost_averages is not None
         self._once_a_step.settle(self.step_number)
         if not self._has_stepped:
             return
         self._copies.look()
         self._parts.after_step()
-        # Alone there is nothing to average.
-        of_optimizers = "" if self._trainer is None else self._other_optimizers.problem
-        if problem := self._state.find_problem() or self._parts.problem or self._once_a_step.problem or of_optimizers:
+        problems = [self._state.find_problem(), self._parts.problem, self._once_a_step.problem]
+        # Alone there is nothing to average, and no restart.
+        if self._trainer is not None:
+            self._lost_averages.look()
+            problems += [self._other_optimizers.problem, self._lost_averages.problem]
+        if problem := next(filter(None, problems), ""):
             if self._trainer is None:
                 raise ConfigError(problem)
             self._trainer.stop_for(problem)

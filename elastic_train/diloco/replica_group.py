@@ -6,7 +6,7 @@ end the process.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from typing import TypeVar, cast
@@ -84,6 +84,11 @@ class ReplicaGroup:
         longest = max(self.gather_int(len(encoded)))
         by_rank = self.gather([*encoded, *[_FILL] * (longest - len(encoded))])
         return [bytes(code for code in values if code != _FILL).decode() for values in by_rank]
+
+    def gather_names(self, names: Iterable[str]) -> set[str]:
+        """Return those of all ranks. Without any, that takes one collective."""
+        own = "\n".join(names)
+        return set("\n".join(self.gather_texts(own)).split("\n")) - {""} if self.any(bool(own)) else set()
 
     def all(self, condition: bool) -> bool:
         """Return whether ``condition`` is true on every rank."""

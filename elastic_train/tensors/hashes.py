@@ -19,7 +19,6 @@ from elastic_train.tensors.shards import local
 
 _AT_ONCE = 1 << 24
 """Words that an accelerator multiplies in one operation, in whole rows. Each takes up to 12 bytes meanwhile."""
-_SAMPLED = 256
 
 
 def hash_tensors(tensors: Mapping[str, torch.Tensor]) -> int:
@@ -33,12 +32,6 @@ def hash_tensors(tensors: Mapping[str, torch.Tensor]) -> int:
         for (name, shard), total in zip(shards.items(), sums, strict=True)
         for value in (xxhash.xxh3_64_intdigest(name.encode()), shard.nbytes, int(total))
     )
-
-
-def sampled_hashes(tensors: Mapping[str, torch.Tensor]) -> dict[str, int]:
-    """Return a hash of each tensor's first values. That shows an update of all, at any size."""
-    samples = {name: local(tensor.detach()).reshape(-1)[:_SAMPLED].cpu() for name, tensor in tensors.items()}
-    return {name: hash_tensors({name: sample}) for name, sample in samples.items()}
 
 
 def combine(hashes: Iterable[int]) -> int:

@@ -1,23 +1,38 @@
-"""A few numbers of a few tensors. They show an update of all, at a cost that does not grow with the model."""
+"""A few numbers of a few tensors or arrays. They show an update of all, at a cost that does not grow with the model."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import TypeVar
+from typing import Any, TypeVar
 
+import numpy as np
 import torch
 from torch import nn
 
 from elastic_train.tensors.shards import local
 
+Numbers = torch.Tensor | np.ndarray
 _TENSORS, _NUMBERS = 8, 64
 _Value = TypeVar("_Value")
 
 
-def is_plain_float(tensor: torch.Tensor) -> bool:
-    shard = local(tensor)
+def is_plain_float(value: Any) -> bool:
+    """Return whether it is a dense tensor or an array of floats, and has its memory."""
+    if type(value) is np.ndarray:
+        return value.dtype in (np.float16, np.float32, np.float64)
+    if not issubclass(type(value), torch.Tensor):
+        return False
+    shard = local(value)
     is_dense = type(shard) in (torch.Tensor, nn.Parameter) and shard.layout == torch.strided and not shard.is_nested
-    return is_dense and shard.is_floating_point() and not shard.is_meta
+    # FSDP and libraries that offload free the memory of a tensor that stays.
+    return is_dense and shard.is_floating_point() and bool(memory_of(shard) or not shard.numel())
+
+
+def memory_of(value: Numbers) -> int:
+    """Return an address that its views have too; 0 if it has no memory."""
+    if isinstance(value, np.ndarray):
+        return memory_of(value.base) if isinstance(value.base, Numbers) else int(value.ctypes.data)
+    return local(value).untyped_storage().data_ptr()
 
 
 def spread(values: Sequence[_Value]) -> Sequence[_Value]:
@@ -25,7 +40,19 @@ def spread(values: Sequence[_Value]) -> Sequence[_Value]:
     return values[:: -(1 + len(values) // _TENSORS)]
 
 
-def some_numbers(tensors: Iterable[torch.Tensor]) -> bytes:
-    """Neither a move to another device nor a wider type changes them."""
-    flat = (local(tensor.detach()).reshape(-1) for tensor in tensors)
-    return b"".join(each[:: 1 + len(each) // _NUMBERS].cpu().double().numpy().tobytes() for each in flat)
+def sample(value: Numbers) -> torch.Tensor:
+    """Return a host copy of some numbers of this rank's part. Parts of one size give the same places."""
+    if isinstance(value, np.ndarray):
+        return torch.from_numpy(value.flat[:: _stride(value.size)])
+    flat = local(value.detach()).reshape(-1)
+    return flat[:: _stride(len(flat))].to("cpu", copy=True)
+
+
+def some_numbers(values: Iterable[Numbers]) -> bytes:
+    """To compare them. Neither a move to another device nor a wider type changes the result."""
+    return b"".join(sample(each).double().numpy().tobytes() for each in values)
+
+
+def _stride(size: int) -> int:
+    """It is odd, or it would often meet only a matrix's first column."""
+    return size // _NUMBERS | 1

@@ -23,19 +23,27 @@ END_S = 240
 STEPS = 120
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("replicas", "ranks"), [(3, 1), pytest.param(2, 2, marks=pytest.mark.extended)])
-def test_buffers_end_as_under_ddp_through_a_kill_and_a_resume(launch, tmp_path, replicas, ranks):
-    def start(settings, **options):
-        layout = {"training.steps": STEPS, "orchestrator.replicas": replicas, "orchestrator.procs_per_replica": ranks}
-        return launch(buffer_zoo.__file__, *as_flags(layout | settings), arguments=(str(tmp_path),), **options)
-
-    first = start({"debug.min_step_s": 0.15, "faults.at": '["0.0@5:kill"]'})
+def through_a_kill_and_a_resume(launch, script, settings, *, step_s, further_steps=None, **options):
+    """Stop a run once its killed replica is back, and resume it. Return both runs."""
+    first = launch(script, *as_flags(settings | {"debug.min_step_s": step_s, "faults.at": '["0.0@5:kill"]'}), **options)
     first.wait_for_event("joined", END_S)
     first.process.send_signal(signal.SIGTERM)
     assert first.wait(END_S) == 130, first.tail()
-    resumed = start({"resume": first.run_dir, "faults.at": "[]", "debug.min_step_s": 0}, name="resumed")
+    if further_steps:
+        settings = settings | {"training.steps": named(first, "checkpoint_saved")[-1]["inner_step"] + further_steps}
+    again = settings | {"resume": first.run_dir, "faults.at": "[]", "debug.min_step_s": 0}
+    resumed = launch(script, *as_flags(again), name="resumed", **options)
     assert resumed.wait(END_S) == 0, resumed.tail()
+    return first, resumed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("replicas", "ranks"), [(3, 1), pytest.param(2, 2, marks=pytest.mark.extended)])
+def test_buffers_end_as_under_ddp_through_a_kill_and_a_resume(launch, tmp_path, replicas, ranks):
+    layout = {"training.steps": STEPS, "orchestrator.replicas": replicas, "orchestrator.procs_per_replica": ranks}
+    first, resumed = through_a_kill_and_a_resume(
+        launch, buffer_zoo.__file__, layout, step_s=0.15, arguments=(str(tmp_path),)
+    )
 
     check_invariants(resumed)
     assert not named(first, "fenced") + named(resumed, "fenced")
@@ -124,17 +132,10 @@ FORGETS_ITS_AVERAGE = """
 @pytest.mark.slow
 def test_a_sharded_average_that_is_not_in_the_state_outlasts_a_kill_and_a_resume(launch, tmp_path):
     (script := tmp_path / "train.py").write_text(textwrap.dedent(FORGETS_ITS_AVERAGE))
-
-    def start(settings, **options):
-        layout = {"training.steps": STEPS, "orchestrator.replicas": 2, "orchestrator.procs_per_replica": 2}
-        return launch(str(script), *as_flags(layout | settings), arguments=(str(tmp_path / "total"),), **options)
-
-    first = start({"debug.min_step_s": 0.3, "faults.at": '["0.0@5:kill"]'})
-    first.wait_for_event("joined", END_S)
-    first.process.send_signal(signal.SIGTERM)
-    assert first.wait(END_S) == 130, first.tail()
-    resumed = start({"resume": first.run_dir, "faults.at": "[]", "debug.min_step_s": 0}, name="resumed")
-    assert resumed.wait(END_S) == 0, resumed.tail()
+    layout = {"training.steps": STEPS, "orchestrator.replicas": 2, "orchestrator.procs_per_replica": 2}
+    first, _ = through_a_kill_and_a_resume(
+        launch, str(script), layout, step_s=0.3, arguments=(str(tmp_path / "total"),)
+    )
 
     assert torch.load(tmp_path / "total0").tolist() == [[pytest.approx(sum(range(STEPS + 1)))] * 2]
     assert any("changes `total`" in event["text"] for event in named(first, "note"))
@@ -156,17 +157,10 @@ CHANGES_ITS_WEIGHTS = """
 @pytest.mark.slow
 def test_a_joiner_gets_the_weights_that_a_script_has_changed_after_each_step(launch, tmp_path):
     (script := tmp_path / "train.py").write_text(textwrap.dedent(CHANGES_ITS_WEIGHTS))
-    settings = {"training.steps": 100_000, "orchestrator.replicas": 2, "debug.min_step_s": 0.02}
-    run = launch(str(script), *as_flags({**settings, "faults.at": '["0.0@5:kill"]'}))
-    run.wait_for_event("joined", END_S)
-    run.process.send_signal(signal.SIGTERM)
-    assert run.wait(END_S) == 130, run.tail()
-    last_step = named(run, "checkpoint_saved")[-1]["inner_step"] + 1
-    resumed = launch(
-        str(script), *as_flags({"resume": run.run_dir, "training.steps": last_step, "faults.at": "[]"}), name="resumed"
-    )
-    assert resumed.wait(END_S) == 0, resumed.tail()
+    layout = {"training.steps": 100_000, "orchestrator.replicas": 2}
+    run, resumed = through_a_kill_and_a_resume(launch, str(script), layout, step_s=0.02, further_steps=1)
 
+    last_step = named(run, "checkpoint_saved")[-1]["inner_step"] + 1
     weight = torch.zeros((), dtype=torch.float64)
     weight.grad, optimizer = torch.ones_like(weight), torch.optim.SGD([weight], 0.1, 0.9, weight_decay=0.01)
     for _ in range(last_step):
@@ -188,13 +182,33 @@ TRAINS_A_CRITIC = """
 """
 
 
+MAKES_ITS_AVERAGE_IN_THE_LOOP = """
+    import torch, elastic_train
+    def main():
+        model, average = torch.nn.Linear(4, 4), None
+        with elastic_train.join(model, torch.optim.SGD(model.parameters(), 0.1)) as run:
+            for batch in run.batches(torch.randn(50, 4), 2):
+                (loss := model(batch).sin().sum()).backward()
+                if run.step(loss) and run.step_number > 20:
+                    average = average or torch.optim.swa_utils.AveragedModel(model)
+                    average.update_parameters(model)
+    main()
+"""
+
+
 @pytest.mark.slow
-def test_an_optimizer_that_join_has_not_got_ends_the_run(launch, tmp_path):
-    (script := tmp_path / "train.py").write_text(textwrap.dedent(TRAINS_A_CRITIC))
+@pytest.mark.parametrize(
+    ("source", "message"),
+    [(TRAINS_A_CRITIC, "with another optimizer (SGD)"), (MAKES_ITS_AVERAGE_IN_THE_LOOP, "in `average.module.weight`")],
+    ids=["an optimizer", "an average"],
+)
+def test_what_join_cannot_keep_equal_ends_the_run_with_a_checkpoint(launch, tmp_path, source, message):
+    (script := tmp_path / "train.py").write_text(textwrap.dedent(source))
     run = launch(str(script), *as_flags({"training.steps": 100_000, "orchestrator.replicas": 2}))
 
     assert run.wait(END_S) == 2, run.tail()
-    assert "with another optimizer (SGD)" in run.tail()
+    assert message in run.tail()
+    assert named(run, "checkpoint_saved")
 
 
 BUFFERS_OF_EACH_RANK = """

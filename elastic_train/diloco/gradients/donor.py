@@ -60,7 +60,7 @@ class PieceDonor:
         if with_other and self._other is None and self._state.other is not None:
             tensors = self._state.other.export()
             header = {"outer_step": commit.outer_step, "commit": commit, "whole_hash": hash_tensors(tensors)}
-            self._other = Snapshot(header | {"stepped_hash": self._state.stepped_hash()}, {OTHER: tensors})
+            self._other = Snapshot(header, {OTHER: tensors})
         with self._changed:
             self._commit, self._is_offered = commit, True
             self._changed.notify_all()
@@ -90,8 +90,7 @@ class PieceDonor:
         with self._changed:
             self._changed.wait_for(lambda: self._commit.outer_step >= outer_step, wait_s)
         if piece is None:
-            other = self._other
-            return other if other is not None and other.header["outer_step"] == outer_step else None
+            return self._other_with_hash(outer_step)
         if (snapshot := self._find(outer_step, section, joiner)) is not None:
             return snapshot
         with self._copying:
@@ -109,6 +108,22 @@ class PieceDonor:
         with self._changed:
             self._deliveries[joiner] = _Delivery(snapshot, runtime.monotonic())
         return snapshot
+
+    def _other_with_hash(self, outer_step: int) -> Snapshot | None:
+        """The hash reads the whole state, and a joiner needs it only of the last of the commits that it follows."""
+        with self._copying:
+            with self._changed:
+                other = self._other
+                if other is None or other.header["outer_step"] != outer_step:
+                    return None
+                if "stepped_hash" in other.header:
+                    return other
+                if not self._is_offered or self._commit.outer_step != outer_step:
+                    return None
+            with side_stream(local(self._state.parameters[0].detach()).device):
+                header = {**other.header, "stepped_hash": self._state.stepped_hash()}
+            self._other = Snapshot(header, other.sections)
+            return self._other
 
     def _find(self, outer_step: int, section: str, joiner: str) -> Snapshot | None:
         with self._changed:

@@ -626,9 +626,7 @@ class GradientEngine(OuterSync):
     def _fetch_from_stopped(self, heal: PiecewiseHeal, peer: StoppedPeer) -> None:
         heal.follow(peer.commit, [peer.member])
         is_idle = heal.is_complete
-        while heal.is_fetching:
-            self._hooks.on_wait()
-            heal.poll(_RETRY_S)
+        heal.await_piece(self._hooks.on_wait)
         self._opener.members = []
         if is_idle or heal.has_failed:
             runtime.Event().wait(_RETRY_S)

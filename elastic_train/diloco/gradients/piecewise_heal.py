@@ -239,6 +239,12 @@ class PiecewiseHeal:
         fitting = self._size * PIECE_GROWTH // (1 + len(fetch.backlog))
         self._size = min(self._largest, max(fitting, min(self._size, self._first_size)))
 
+    def await_piece(self, on_wait: Callable[[], None]) -> None:
+        """As ``poll``, until the fetch has ended. For peers that make no step meanwhile."""
+        while self.is_fetching:
+            on_wait()
+            self.poll(_POLL_S)
+
     def check_overdue(self) -> bool:
         """Return whether the deadline has passed. A piece that has arrived during a long step is in time."""
         if not self._replica_group.any(runtime.monotonic() > self.deadline):
@@ -336,9 +342,7 @@ class PiecewiseHeal:
         self.restart(self.commit)
         while self._loaded < PARTS and self._failures <= len(self._holders):
             self.follow(self.commit, self._holders)
-            while self.is_fetching:
-                on_progress()
-                self.poll(_POLL_S)
+            self.await_piece(on_progress)
         self._frozen, self._lacks_frozen = frozen, False
         return self.is_complete
 

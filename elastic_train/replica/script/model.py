@@ -21,7 +21,7 @@ from elastic_train.diloco.model_tensors import MODULE, canonical_fqn
 from elastic_train.replica.script.buffers import NO_SLOT, OtherBuffers
 from elastic_train.replica.script.norm_statistics import COUNT, NormStatistics, Place
 from elastic_train.replica.wrapped.layers import layer_list
-from elastic_train.tensors.hashes import sampled_hashes
+from elastic_train.tensors.samples import some_numbers
 from elastic_train.tensors.shards import local
 
 _OUTSIDE = "outside"
@@ -51,7 +51,7 @@ class SharedModel(nn.Module):
         """In a list, so that it is no child."""
         self._places: dict[str, Place] = {}
         self._copies: dict[str, torch.Tensor] = {}
-        self._frozen_hashes: dict[str, int] = {}
+        self._frozen_numbers: dict[str, bytes] = {}
         self._teachers = dict.fromkeys(teachers)
         self._twins: dict[nn.Module, nn.Module] = {}
         self.extra_states: dict[str, nn.Module] = {}
@@ -100,12 +100,12 @@ class SharedModel(nn.Module):
         return {name: live for name, place in self._places.items() if (live := place.live) is not None}
 
     def forget_frozen(self) -> None:
-        self._frozen_hashes = {}
+        self._frozen_numbers = {}
 
     def check_constants(self) -> None:
         """Raise ConfigError if the script has changed what no replica gets, since the last call.
 
-        Of a frozen parameter only the first values are compared.
+        Of a frozen parameter only some values are compared.
         """
         if added := sorted(self._persistent_buffers() - self._first_buffers):
             raise ConfigError(
@@ -118,16 +118,16 @@ class SharedModel(nn.Module):
                     f"the script changes the buffer {name}, which is sparse, quantized or sharded, so that the "
                     "replicas cannot keep it equal: make it a plain tensor"
                 )
-        before, self._frozen_hashes = self._frozen_hashes, sampled_hashes(dict(self._frozen))
-        if changed := [name for name, value in before.items() if value != self._frozen_hashes[name]]:
+        before, self._frozen_numbers = self._frozen_numbers, {name: some_numbers([each]) for name, each in self._frozen}
+        if changed := [name for name, value in before.items() if value != self._frozen_numbers[name]]:
             raise ConfigError(
                 f"the script changes parameters that need no gradient, such as {changed[0].removeprefix(MODULE)}, "
                 "which a restarted replica would not get: pass their module, like an EMA teacher, in join's state too, "
                 "and change it under `if run.step(loss):`"
             )
 
-    def hash_teachers(self) -> dict[str, int]:
-        return sampled_hashes({str(number): parameter for number, parameter in enumerate(self._teachers)})
+    def look_at_teachers(self) -> bytes:
+        return some_numbers(self._teachers)
 
     def _persistent_buffers(self) -> set[str]:
         modules = self._original[0].named_modules()

@@ -13,10 +13,11 @@ import torch
 
 from elastic_train.config import ConfigError
 from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.replica.script.matrices import Matrices, is_averaged
 from elastic_train.replica.script.state import ScriptState
 from elastic_train.replica.script.step import ScriptStep
-from elastic_train.replica.script.weight_copies import matrix_shapes
-from elastic_train.tensors.samples import is_plain_float, some_numbers, spread
+from elastic_train.replica.script.weight_copies import WeightCopies
+from elastic_train.tensors.samples import Numbers, sample, some_numbers, spread
 
 _FIRST_STEPS = 4
 """They show what a script does. In the very first an EMA may equal its model, and the next may have a rate of 0."""
@@ -29,11 +30,20 @@ _REMEDY = "do that under `if run.step(loss):`"
 class _Mark(NamedTuple):
     """What shows a change in an object of the state that has averages."""
 
-    averages: bytes
-    counts: tuple[str, bytes]
-    """Its plain values, and its tensors of one number. An EMA may count its calls, and move at every tenth."""
+    numbers: tuple[str, bytes]
+    """Its plain values, and some of the others. An EMA may count its calls, and move at every tenth."""
+    averages: list[tuple[tuple[int, ...], torch.Tensor]]
+    """The shapes and samples of a few."""
     size: int
     is_copy: bool
+
+
+class _Averages(NamedTuple):
+    """As they were when ``run.step`` returned false."""
+
+    copies: list[str]
+    marks: dict[str, _Mark]
+    state: dict[str, torch.Tensor] | None
 
 
 class _Before(NamedTuple):
@@ -42,9 +52,8 @@ class _Before(NamedTuple):
     settings: list[float]
     attributes: list[dict[str, Any]]
     """Of each schedule."""
-    marks: dict[str, _Mark] | None
-    """None: the averages are not watched after this batch."""
-    state: dict[str, torch.Tensor] | None
+    averages: _Averages | None
+    """None: they are not watched after this batch."""
 
 
 class OnceAStep:
@@ -54,33 +63,29 @@ class OnceAStep:
     of the batches. All ranks of a replica call each method together.
     """
 
-    def __init__(self, parts: ScriptStep, state: ScriptState, group: ReplicaGroup) -> None:
-        """``state`` has only the script's own objects."""
-        self._parts, self._state, self._group = parts, state, group
+    def __init__(
+        self, parts: ScriptStep, state: ScriptState, copies: WeightCopies, matrices: Matrices, group: ReplicaGroup
+    ) -> None:
+        """``state`` has only the script's own objects, and the ``copies``."""
+        self._parts, self._state, self._copies, self._matrices, self._group = parts, state, copies, matrices, group
         self._schedules = _with_inner(filter(_is_schedule, parts.schedules))
-        self._shapes = matrix_shapes(parts.model.parameters())
         self._changes_averages: bool | None = None
         """None until it is known. Only if it may do so is a large state copied, as that takes seconds."""
         self._has_averages = True
         self._watched_step = 0
-        self._moved_at: dict[str, int] = {}
         self._before: _Before | None = None
         self.problem = ""
         """Why the run cannot go on: the script has made a change that cannot be undone."""
 
     def watch(self, step: int) -> None:
         """Call it when ``run.step`` returns false."""
-        parts, marks, state = self._parts, None, None
         # With accumulation most batches end no step, and a look waits for the device.
         is_due = step != self._watched_step and (self._has_averages or step % _SEARCH_STEPS == 0)
-        if parts.passes == 1 or step <= _FIRST_STEPS or is_due:
-            marks, self._watched_step = self._marks(), step
-            size = max(self._group.gather_int(sum(mark.size + 1 for mark in marks.values())))
-            self._has_averages = size > 0
-            if size and parts.passes == 1 and (size <= _SMALL_BYTES or self._changes_averages is not False):
-                state = self._state.export()
+        averages = None
+        if self._parts.passes == 1 or step <= _FIRST_STEPS or is_due:
+            averages, self._watched_step = self._watch_averages(), step
         attributes = [dict(vars(each)) for each in self._schedules]
-        self._before = _Before(parts.optimizers.settings(), attributes, marks, state)
+        self._before = _Before(self._parts.optimizers.settings(), attributes, averages)
 
     def settle(self, step: int) -> None:
         """Call it when the script asks for its next batch.
@@ -92,7 +97,7 @@ class OnceAStep:
         if before is None:
             return
         has_changed_rates = self._undo_rates(before)
-        average = "" if before.marks is None else self._undo_averages(before.marks, before.state, step)
+        average = "" if before.averages is None else self._undo_averages(before.averages, step)
         if (average or has_changed_rates) and step <= _FIRST_STEPS and self._parts.passes > 1:
             raise ConfigError(
                 f"the script changes {average or 'the learning rate'} after each batch, and a step has "
@@ -101,16 +106,26 @@ class OnceAStep:
         if average:
             self.problem = f"the script has changed {average} after a batch that did not end step {step}: {_REMEDY}"
 
-    def _marks(self) -> dict[str, _Mark]:
+    def _watch_averages(self) -> _Averages:
+        can_undo = self._parts.passes == 1
+        copies = [each for each in self._copies.left_alone_by_pass() if can_undo or each.has_changed]
+        watched = [name for each in copies for name in each.objects]
+        # A copy may first change while a replica is missing. But a large one that has not may be a reference model.
+        kept = [name for each in copies if each.has_changed or each.size <= _SMALL_BYTES for name in each.objects]
+        marks = self._marks(watched)
+        self._has_averages = self._group.any(bool(marks))
+        size = max(self._group.gather_int(sum(mark.size for mark in marks.values())))
+        needs_copy = can_undo and self._has_averages and (size <= _SMALL_BYTES or self._changes_averages is not False)
+        return _Averages(watched, marks, self._state.export(kept) if needs_copy else None)
+
+    def _marks(self, copies: Iterable[str]) -> dict[str, _Mark]:
         marks = {}
-        for name, entry in self._state.entries().items():
-            tensors = list(entry.tensors.values())
-            averages = [each for each in tensors if each.shape in self._shapes and is_plain_float(each)]
-            # A single tensor that the script has not declared may well be a statistic too.
-            if averages and len(tensors) > entry.is_copy:
-                numbers = spread([each for each in tensors if each.numel() == 1 and not each.is_complex()])
-                counts, size = (entry.plain, some_numbers(numbers)), sum(each.nbytes for each in tensors)
-                marks[name] = _Mark(some_numbers(spread(averages)), counts, size, entry.is_copy)
+        for name, (plain, numbers, is_copy) in self._state.entries(copies).items():
+            if averages := spread([each for each in numbers if self._matrices.fit(each)]):
+                counts = spread([each for each in numbers if _is_count(each)])
+                samples = [(each.shape, sample(each)) for each in averages]
+                shown = some_numbers([*counts, *(each for _, each in samples)])
+                marks[name] = _Mark((plain, shown), samples, sum(each.nbytes for each in numbers), is_copy)
         return marks
 
     def _undo_rates(self, before: _Before) -> bool:
@@ -122,22 +137,31 @@ class OnceAStep:
             vars(schedule).update(attributes)
         return has_changed
 
-    def _undo_averages(self, marks: dict[str, _Mark], state: dict[str, torch.Tensor] | None, step: int) -> str:
-        """Load the earlier ``state`` if they have changed. Without one, return the name of the object that has them."""
-        now = self._marks() if marks else {}
-        has_changed = self._group.any(now != marks)
-        if has_changed or step > _FIRST_STEPS:
-            self._changes_averages = self._changes_averages or has_changed
-        if not has_changed:
+    def _undo_averages(self, before: _Averages, step: int) -> str:
+        """Load the earlier state if they have changed. Return the name of an object for which that is not possible."""
+        now = self._marks(before.copies) if before.marks else {}
+        own = [name for name, mark in before.marks.items() if name in now and mark.numbers != now[name].numbers]
+        changed = self._group.gather_names(own)
+        if changed or step > _FIRST_STEPS:
+            self._changes_averages = self._changes_averages or bool(changed)
+        if not changed:
             return ""
-        if state is not None:
-            self._state.load(state)
-            return ""
-        moved = [name for name, mark in marks.items() if name in now and mark.averages != now[name].averages]
-        # A copy that is not in the state and changes only now and then may well be one to draw samples from.
-        wrong = [name for name in moved if not marks[name].is_copy or self._moved_at.get(name) == step - 1]
-        self._moved_at |= dict.fromkeys(moved, step)
-        return max(self._group.gather_texts(next(iter(wrong), "")))
+        if before.state is not None:
+            self._state.load(before.state, without=before.marks.keys() - changed)
+            now = self._marks(before.copies)
+        moved = (name for name in own if name in now and self._has_moved(before.marks[name], now[name]))
+        return max(self._group.gather_names(moved), default="")
+
+    def _has_moved(self, before: _Mark, now: _Mark) -> bool:
+        pairs = zip(before.averages, now.averages, strict=False)
+        if before.is_copy:
+            # The script has not declared it, so it may as well be a statistic, or a copy to draw samples from.
+            return any(is_averaged(old, new, self._matrices.samples(shape)) for (shape, old), (_, new) in pairs)
+        return any(some_numbers([old]) != some_numbers([new]) for (_, old), (_, new) in pairs)
+
+
+def _is_count(value: Numbers) -> bool:
+    return isinstance(value, torch.Tensor) and value.numel() == 1 and not value.is_complex()
 
 
 def _is_schedule(value: Any) -> bool:

@@ -8,7 +8,7 @@ or moments as an earlier batch has left them.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from weakref import WeakSet
 
 import torch
@@ -29,16 +29,22 @@ class OtherOptimizers:
         self._left = WeakTensorKeyDictionary()
         """The same, of earlier batches."""
         self._earlier: WeakSet[torch.optim.Optimizer] = WeakSet()
-        self._hook = ExitStack()
+        self._script_has_turn = False
         self.problem = ""
         """Why the run cannot go on; empty if it can."""
 
     @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Wrap the whole loop."""
+        with register_optimizer_step_pre_hook(self._before_step), register_optimizer_step_post_hook(self._after_step):
+            yield
+
+    @contextmanager
     def in_the_script(self) -> Iterator[None]:
         """Wrap the script's work on a batch."""
-        with self._hook:
-            self._watch()
-            yield
+        self._script_has_turn = True
+        yield
+        self._script_has_turn = False
         self._earlier |= self._stepped.keys()
         for parameter, numbers in self._changed.items():
             self._left[parameter] = numbers
@@ -47,17 +53,15 @@ class OtherOptimizers:
     @contextmanager
     def in_the_run(self) -> Iterator[None]:
         """Wrap ``run.step``. An optimizer of the run may step inner ones, and ``evaluate`` may train a probe."""
-        self._hook.close()
+        self._script_has_turn = False
         yield
-        self._watch()
-
-    def _watch(self) -> None:
-        self._hook.enter_context(register_optimizer_step_pre_hook(self._before_step))
-        self._hook.enter_context(register_optimizer_step_post_hook(self._after_step))
+        self._script_has_turn = True
 
     def _before_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        if not self._script_has_turn or optimizer in self._stepped:
+            return
         trained = [each for group in optimizer.param_groups for each in group["params"] if is_plain_float(each)]
-        if optimizer in self._stepped or not (watched := spread(trained)):
+        if not (watched := spread(trained)):
             return
         numbers = some_numbers(watched)
         self._stepped[optimizer] = watched, numbers
@@ -72,5 +76,5 @@ class OtherOptimizers:
 
     def _after_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         watched, before = self._stepped.get(optimizer, ((), b""))
-        if (numbers := some_numbers(watched)) != before:
+        if watched and (numbers := some_numbers(watched)) != before:
             self._changed[watched[0]] = numbers

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
+from functools import partial
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
@@ -30,6 +31,7 @@ from elastic_train.replica.script.state_encoding import (
 )
 from elastic_train.replica.script.weight_copies import WeightCopies
 from elastic_train.tensors.hashes import hash_tensors
+from elastic_train.tensors.samples import Numbers
 from elastic_train.tensors.shards import StateMismatch, local
 
 _JSON = "json"
@@ -46,13 +48,13 @@ class StateEntry(NamedTuple):
     """One object of a state."""
 
     plain: str
-    """All but its tensors."""
-    tensors: dict[str, torch.Tensor]
+    """All but its tensors and arrays."""
+    numbers: list[Numbers]
     is_copy: bool
 
 
 class ScriptState:
-    """Implements ``model_tensors.OtherState``."""
+    """Implements ``model_tensors.OtherState``. ``copies`` names some of those, in place of all that have changed."""
 
     def __init__(
         self,
@@ -63,8 +65,6 @@ class ScriptState:
         entries: dict[Any, Any] | None = None,
         stand_ins: Mapping[str, Any] = MappingProxyType({}),
         shared: Callable[[], Mapping[str, Any]] = dict,
-        copies: WeightCopies | None = None,
-        only_averages: bool = False,
         before_export: Callable[[], None] = lambda: None,
     ) -> None:
         """
@@ -75,8 +75,6 @@ class ScriptState:
             entries: the script's own dict of further objects, which it may change in its loop.
             stand_ins: for some keys of that, the object to carry instead, such as an empty dict.
             shared: returns the tensors and optimizers that the run carries itself, by name.
-            copies: each is carried once it has changed, here or in the state that is loaded.
-            only_averages: whether to leave out the copies that the script works on in its passes.
             before_export: completes the objects' state, where that is too slow for a mere check.
 
         Raises:
@@ -87,7 +85,7 @@ class ScriptState:
         self._device = device
         self._shared = shared
         self._group = group
-        self._copies, self._only_averages = copies, only_averages
+        self._copies: WeightCopies | None = None
         self._before_export = before_export
         self._first_names = list(self._named())
         for name, value in self._named().items():
@@ -99,10 +97,15 @@ class ScriptState:
         self._beginning = FirstValues()
         if problems := self._encode()[1].problems:
             raise ConfigError(problems[0])
-        self._encode(with_unchanged=True)
         self._beginning.is_complete = True
         self._checked_at = runtime.monotonic()
         self._check_every = self._steps_to_check = 1
+
+    def add_copies(self, copies: WeightCopies) -> None:
+        """Carry each once it has changed, here or in a state that is loaded. Call it before the loop."""
+        self._copies, self._beginning.is_complete = copies, False
+        self._encode(copies.objects)
+        self._beginning.is_complete = True
 
     def tensors(self) -> dict[str, torch.Tensor]:
         """A checkpoint takes a name from any one rank. So what differs from rank 0's gets a name of its own."""
@@ -116,13 +119,13 @@ class ScriptState:
         return {_of_rank(rank, name) if name in differing else name: tensor for name, tensor in tensors.items()}
 
     def sharded_tensors(self) -> dict[str, torch.Tensor]:
-        tensors = self._encode(with_unchanged=True)[1].tensors
+        tensors = self._encode(self._copies.objects if self._copies else ())[1].tensors
         return {name: tensor for name, tensor in tensors.items() if isinstance(tensor, DTensor)}
 
-    def own_tensors(self) -> dict[str, torch.Tensor]:
+    def own_tensors(self, copies: Iterable[str] | None = None) -> dict[str, torch.Tensor]:
         """Return this rank's live tensors by their paths, and the JSON."""
         self._before_export()
-        content, encoder = self._encode()
+        content, encoder = self._encode(copies)
         text = json.dumps(content).encode()
         # A snapshot reuses its memory as long as the sizes stay.
         padded = text.ljust(max(_LEAST_JSON_BYTES, 1 << len(text).bit_length()))
@@ -148,26 +151,28 @@ class ScriptState:
         self._check_every = self._steps_to_check = every
         return problem
 
-    def entries(self) -> dict[str, StateEntry]:
+    def entries(self, copies: Iterable[str] | None = None) -> dict[str, StateEntry]:
         """Return its objects by name, to compare them."""
-        content, encoder = self._encode()
-
-        def tensors_of(name: str) -> dict[str, torch.Tensor]:
-            return {at: each for at, each in encoder.tensors.items() if at == name or at.startswith(f"{name}[")}
-
+        content, encoder = self._encode(copies)
+        numbers = (encoder.tensors | encoder.arrays).items()
         return {
-            name: StateEntry(json.dumps(content[name]), tensors_of(name), name.startswith(_COPY)) for name in content
+            name: StateEntry(
+                json.dumps(encoded),
+                [each for path, each in numbers if path == name or path.startswith(f"{name}[")],
+                name.startswith(_COPY),
+            )
+            for name, encoded in content.items()
         }
 
     def plain_values(self) -> list[str]:
         """Return all but the tensors, of what the script itself has put into its state."""
-        return [entry.plain for entry in self.entries().values() if not entry.is_copy]
+        return [entry.plain for entry in self.entries(()).values()]
 
-    def export(self) -> dict[str, torch.Tensor]:
+    def export(self, copies: Iterable[str] | None = None) -> dict[str, torch.Tensor]:
         # As bytes, because a snapshot with an infinite number counts as damaged.
-        return {name: flat_copy(local(tensor)).view(torch.uint8) for name, tensor in self.own_tensors().items()}
+        return {name: flat_copy(local(each)).view(torch.uint8) for name, each in self.own_tensors(copies).items()}
 
-    def load(self, tensors: Mapping[str, torch.Tensor]) -> None:
+    def load(self, tensors: Mapping[str, torch.Tensor], without: Container[str] = ()) -> None:
         def stored(name: str) -> torch.Tensor:
             own = _of_rank(self._group.rank, name)
             return tensors[own if own in tensors else name]
@@ -192,24 +197,27 @@ class ScriptState:
         self._entries.update({key: value for key, value in loaded.items() if value is not MISSING})
         for name, own in self._objects.items():
             load(name, own)
-        for name in (each for each in content if each.startswith(_COPY)):
-            variable = name.removeprefix(_COPY)
-            if self._copies is not None and variable in self._copies.objects:
-                self._copies.take_in(variable)
-                try:
-                    load(name, self._copies.objects[variable])
-                except Exception as error:
-                    # A module loads what fits before it raises, as for a cache that only the peer's has.
-                    read_monitor.current().note(f"warning: the script's `{variable}` was not loaded whole ({error!r})")
-            else:
-                text = f"warning: the run has carried the script's `{variable}`, which is not there before the loop"
-                read_monitor.current().note(text)
+        for name in content:
+            if name.startswith(_COPY) and name not in without:
+                self._load_copy(name.removeprefix(_COPY), partial(load, name))
+
+    def _load_copy(self, variable: str, load: Callable[[Any], Any]) -> None:
+        note = read_monitor.current().note
+        if self._copies is None or variable not in self._copies.objects:
+            note(f"warning: the run has carried the script's `{variable}`, which is not there before the loop")
+            return
+        try:
+            load(self._copies.objects[variable])
+        except Exception as error:
+            # A module loads what fits before it raises, as for a cache that only the peer's has.
+            note(f"warning: the script's `{variable}` was not loaded whole ({error!r})")
+        self._copies.note_loaded(variable)
 
     def _named(self) -> dict[str, Any]:
         entries = {_entry_name(key): self._stand_ins.get(key, value) for key, value in self._entries.items()}
         return entries | dict(self._objects)
 
-    def _encode(self, *, with_unchanged: bool = False) -> tuple[dict[str, Any], ValueEncoder]:
+    def _encode(self, copies: Iterable[str] | None = None) -> tuple[dict[str, Any], ValueEncoder]:
         encoder = ValueEncoder(self._beginning, self._shared())
         content = {name: encoder.encode(value, name) for name, value in self._named().items()}
         keys = [key for key in self._entries if isinstance(key, str | int)]
@@ -217,9 +225,9 @@ class ScriptState:
             encoder.problems.append("a key of the state is no string: give each entry a name")
         problems = len(encoder.problems)
         if self._copies is not None:
-            copies = self._copies.objects if with_unchanged else self._copies.changed(self._only_averages)
-            for name, value in copies.items():
-                content[_COPY + name] = encoder.encode(value, _COPY + name)
+            objects = self._copies.objects
+            for name in dict.fromkeys(self._copies.travelling() if copies is None else copies):
+                content[_COPY + name] = encoder.encode(objects[name], _COPY + name)
         # The script has not asked for a copy to be carried, so what else that holds must not end the run.
         del encoder.problems[problems:]
         return {**content, _ENTRIES: [self._first_names, keys]}, encoder

@@ -71,6 +71,8 @@ class ValueEncoder:
     def __init__(self, beginning: FirstValues, shared: Mapping[str, Any]) -> None:
         """``shared`` are the tensors and optimizers that the run carries itself. Only their names are encoded."""
         self.tensors: dict[str, torch.Tensor] = {}
+        self.arrays: dict[str, np.ndarray] = {}
+        """Those of the ``tensors`` that are the bytes of an array, as they are."""
         self.problems: list[str] = []
         self._beginning = beginning
         self._shared = {_identity(value): name for name, value in shared.items()}
@@ -151,7 +153,7 @@ class ValueEncoder:
         if isinstance(value, np.generic):
             return ["scalar", np.asarray(value).dtype.str, np.asarray(value).tobytes().hex()]
         flat = np.require(np.asarray(value), requirements=["C", "W"]).reshape(-1)
-        self.tensors[path] = torch.from_numpy(flat.view(np.uint8))
+        self.tensors[path], self.arrays[path] = torch.from_numpy(flat.view(np.uint8)), value
         return ["array", path, value.dtype.str, list(value.shape), True, self._beginning.has(path, value)]
 
     def _entries(self, values: Iterable[Any], path: str) -> list[Any]:

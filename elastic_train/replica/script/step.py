@@ -108,7 +108,7 @@ class ScriptStep:
         """The sum of what those passes have left of them."""
         self._statistics_group = None if as_release_0_4 else group
         """The ranks that share them. In a run of release 0.4 each has its own."""
-        self._teacher_hashes: dict[str, int] = {}
+        self._teacher_numbers = b""
         """From the beginning of the running pass, if that is checked."""
         self._slot: int | None = None
         """Of the running pass."""
@@ -146,7 +146,7 @@ class ScriptStep:
         # Ever more rarely, as it waits for the device.
         if step.bit_count() == 1:
             model.check_constants()
-            self._teacher_hashes = model.hash_teachers()
+            self._teacher_numbers = model.look_at_teachers()
         # With DiLoCo a replica that is slow or has just joined skips steps. Its schedule must not stay behind for that.
         if 0 < self._steps_told < step - 1:
             for schedule in [each for each in self.schedules if _steps_of(each) == self._steps_told]:
@@ -174,8 +174,8 @@ class ScriptStep:
         may_clip = self._may_clip_batches or (self._is_alone and self.passes == weight == 1)
         if self.optimizers.clipping_mistake and not may_clip:
             raise ConfigError(self.optimizers.clipping_mistake)
-        hashes, self._teacher_hashes = self._teacher_hashes, {}
-        if hashes and hashes != self.model.hash_teachers():
+        numbers, self._teacher_numbers = self._teacher_numbers, b""
+        if numbers and numbers != self.model.look_at_teachers():
             raise ConfigError(
                 "the script changes a frozen module of its state with each batch, and a replica may get any number of "
                 "those in a step: change it under `if run.step(loss):`"
@@ -202,7 +202,7 @@ class ScriptStep:
 
     def discard_pass(self) -> None:
         """Undo a pass that belongs to no step."""
-        self._teacher_hashes = {}
+        self._teacher_numbers = b""
         self.gradients.drop()
         self.model.other_buffers.wake()
         self.model.write_buffers()

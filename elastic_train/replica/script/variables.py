@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import inspect
+import operator
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from functools import reduce
 from itertools import islice
+from types import FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import nn
 
 _MOST_OBJECTS, _DEPTH = 20_000, 6
 _MOST_ENTRIES = 64
 """A longer list or dict is data."""
+_MOST_PLACES, _DEPTH_OF_PLACES = 10_000, 3
 _OWN_PACKAGE, _OWN_TRAINER = "elastic_train.", "elastic_train.api.trainer"
 
 
@@ -27,6 +32,21 @@ class Found(NamedTuple):
     owner: Any = None
     """The object of which it is an attribute; None for a variable, and for an entry of a list or dict."""
     attribute: str = ""
+
+
+class TensorPlace(NamedTuple):
+    """Where an object of the script has a tensor or an array."""
+
+    path: str
+    value: Any
+    root: Mapping[str, Any]
+    keys: tuple[Any, ...]
+
+    def present(self) -> Any:
+        """Return what is there by now; None if the place is gone."""
+        with suppress(LookupError, TypeError):
+            return reduce(operator.getitem, self.keys, self.root)
+        return None
 
 
 def reached_from(variables: Mapping[str, Any], known: Iterable[Any]) -> list[Found]:
@@ -43,7 +63,6 @@ def reached_from(variables: Mapping[str, Any], known: Iterable[Any]) -> list[Fou
         if id(each.value) not in seen and _is_of_interest(each.value):
             seen.add(id(each.value))
             found.append(each)
-            # The script may have any object, such as a module that is not hashable.
             with suppress(Exception):
                 unseen += ((inner, depth - 1) for inner in (_inside(each) if depth else ()))
     return found
@@ -56,43 +75,107 @@ def script_variables() -> dict[str, Any]:
     while frame is not None:
         module, function = str(frame.f_globals.get("__name__")), frame.f_code.co_name
         if not module.startswith(_OWN_PACKAGE):
-            for name, value in [*frame.f_locals.items(), *frame.f_globals.items()]:
+            own = frame.f_locals
+            for name, value in [*own.items(), *frame.f_globals.items()]:
                 if variables.setdefault(name, value) is not value:
                     variables.setdefault(f"{function}().{name}", value)
+            # Before Python 3.13 the frame keeps this copy, and with it a batch's activations.
+            if type(own) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED:
+                own.clear()
         frame = None if (module, function) == ("__main__", "<module>") else frame.f_back
     return {name: value for name, value in variables.items() if not name.startswith("__")}
+
+
+def places_in(found: Found) -> list[TensorPlace]:
+    """Return those of a module's parameters and buffers, of a list or dict, or the object itself."""
+    key, value = found.attribute, found.value
+    if issubclass(type(value), nn.Module):
+        return [
+            TensorPlace(f"{found.path}{at}.{name}", each, tensors, (name,))
+            for at, module in _modules_of(found)
+            # FSDP swaps the parameters of a module, and the sharded ones stay the same objects.
+            for tensors in (dict(module._parameters), module._buffers)
+            for name, each in list(tensors.items())
+        ]
+    root = {key: value} if found.owner is None else attributes_of(found.owner)
+    entries = islice(_entries_in(root.get(key), _DEPTH_OF_PLACES), _MOST_PLACES)
+    return [
+        TensorPlace(found.path + "".join(map(_subscript, keys)), each, root, (key, *keys))
+        for keys, each in entries
+        if issubclass(type(each), torch.Tensor | np.ndarray)
+    ]
 
 
 def _is_of_interest(value: Any) -> bool:
     """Only the type is asked, since a lazy proxy would load its object for any other question."""
     kind = type(value)
+    if kind in (FunctionType, MethodType):
+        return kind is MethodType or (bool(value.__closure__) and not _is_own(value.__module__))
     is_proxy = any("__class__" in vars(each) for each in kind.__mro__[:-1])
-    is_code = issubclass(kind, type | type(inspect) | type(reached_from))
-    is_own = str(kind.__module__).startswith(_OWN_PACKAGE) and kind.__module__ != _OWN_TRAINER
-    return not (is_proxy or is_code or is_own) and (is_container(value) or bool(kind.__dictoffset__))
+    has_content = _is_container(value) or kind is np.ndarray or bool(kind.__dictoffset__)
+    return has_content and not (is_proxy or issubclass(kind, type | ModuleType) or _is_own(kind.__module__))
+
+
+def _is_own(module: object) -> bool:
+    return str(module).startswith(_OWN_PACKAGE) and module != _OWN_TRAINER
 
 
 def _inside(outer: Found) -> Iterator[Found]:
-    value, kind = outer.value, type(outer.value)
-    if is_container(value):
-        for key, entry in entries_of(value, _MOST_ENTRIES):
-            yield Found(f"{outer.path}[{key!r}]" if type(key) in (str, int) else f"{outer.path}[...]", entry)
+    path, value, kind = outer.path, outer.value, type(outer.value)
+    if _is_container(value):
+        for key, entry in _entries_of(value, _MOST_ENTRIES):
+            yield Found(path + _subscript(key), entry)
+    elif kind is MethodType:
+        yield Found(f"{path}.__self__", value.__self__)
+    elif kind is FunctionType:
+        for name, cell in zip(value.__code__.co_freevars, value.__closure__, strict=True):
+            with suppress(ValueError):
+                yield Found(f"{path}().{name}", cell.cell_contents)
     elif issubclass(kind, nn.Module):
-        for path, module in value.named_modules(prefix=outer.path):
-            for name, attribute in list(attributes_of(module).items()):
-                # What is private is torch's, and a tensor may be a weight that each pass computes, as with pruning.
-                if name[0] != "_" and not issubclass(type(attribute), torch.Tensor):
-                    yield Found(f"{path}.{name}", attribute, module, name)
+        for at, module in _modules_of(outer):
+            # A tensor may be a weight that each pass computes, as with pruning.
+            yield from (each for each in _public(path + at, module) if not issubclass(type(each.value), torch.Tensor))
+            for name, parameter in list(module._parameters.items()):
+                yield from _public(f"{path}{at}.{name}", parameter)
     elif not issubclass(kind, torch.Tensor | torch.optim.Optimizer):
-        for name, attribute in list(attributes_of(value).items()):
-            yield Found(f"{outer.path}.{name}", attribute, value, name)
+        yield from (Found(f"{path}.{name}", each, value, name) for name, each in list(attributes_of(value).items()))
 
 
-def is_container(value: Any) -> bool:
+def _public(path: str, owner: Any) -> list[Found]:
+    """What is private in a module or a parameter is torch's."""
+    attributes = list(attributes_of(owner).items())
+    return [Found(f"{path}.{name}", each, owner, name) for name, each in attributes if name[0] != "_"]
+
+
+def _modules_of(found: Found) -> list[tuple[str, nn.Module]]:
+    # The script may have any object, such as a module that is not hashable.
+    with suppress(Exception):
+        return [(f".{name}" * bool(name), module) for name, module in found.value.named_modules()]
+    return []
+
+
+def _entries_in(value: Any, depth: int) -> Iterator[tuple[tuple[Any, ...], Any]]:
+    """Yield the value and all within it, each with the keys that lead to it."""
+    yield (), value
+    if not (depth and _is_container(value)):
+        return
+    entries = _entries_of(value, _MOST_PLACES + 1)
+    for key, entry in entries if len(entries) <= _MOST_PLACES else ():
+        # A list of tokens, say.
+        if type(entry) in (bool, int, float, str) and not issubclass(type(value), dict):
+            return
+        yield from (((key, *keys), inner) for keys, inner in _entries_in(entry, depth - 1))
+
+
+def _subscript(key: Any) -> str:
+    return f"[{key!r}]" if type(key) in (str, int) else "[...]"
+
+
+def _is_container(value: Any) -> bool:
     return issubclass(type(value), dict | list | tuple)
 
 
-def entries_of(container: Any, most: int) -> list[tuple[Any, Any]]:
+def _entries_of(container: Any, most: int) -> list[tuple[Any, Any]]:
     """Return the first keys and values. It runs no code of a subclass, and no other thread can come between."""
     if issubclass(type(container), dict):
         return list(islice(dict.items(container), most))

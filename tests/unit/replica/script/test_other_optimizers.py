@@ -4,10 +4,16 @@ import torch
 from elastic_train.replica.script.other_optimizers import OtherOptimizers
 
 
+@pytest.fixture
+def others():
+    with (others := OtherOptimizers()).watching():
+        yield others
+
+
 @pytest.mark.parametrize("keeps_optimizer", [False, True])
 @pytest.mark.parametrize("kind", ["trained on", "reset for each batch", "without a gradient", "stepped by the run"])
-def test_another_optimizer_must_not_train_on_from_batch_to_batch(kind, keeps_optimizer):
-    others, weight = OtherOptimizers(), torch.zeros(3)
+def test_another_optimizer_must_not_train_on_from_batch_to_batch(others, kind, keeps_optimizer):
+    weight = torch.zeros(3)
     weight.grad = torch.full((3,), float(kind != "without a gradient"))
     optimizer = torch.optim.SGD([weight])
 
@@ -26,8 +32,8 @@ def test_another_optimizer_must_not_train_on_from_batch_to_batch(kind, keeps_opt
     assert ("another optimizer (SGD)" in others.problem) == (kind == "trained on")
 
 
-def test_nor_may_it_keep_its_moments():
-    others, weight = OtherOptimizers(), torch.zeros(3)
+def test_nor_may_it_keep_its_moments(others):
+    weight = torch.zeros(3)
     weight.grad, optimizer = torch.ones(3), torch.optim.Adam([weight])
 
     for _ in range(2):
@@ -39,8 +45,8 @@ def test_nor_may_it_keep_its_moments():
 
 
 @pytest.mark.parametrize("kind", [torch.optim.Adagrad, torch.optim.LBFGS])
-def test_an_inner_loop_may_make_its_optimizer_anew_and_reset_its_parameters_afterwards(kind):
-    others, weight = OtherOptimizers(), torch.zeros(3, requires_grad=True)
+def test_an_inner_loop_may_make_its_optimizer_anew_and_reset_its_parameters_afterwards(others, kind):
+    weight = torch.zeros(3, requires_grad=True)
 
     def closure():
         weight.grad = None

@@ -4,6 +4,7 @@ import copy
 from contextlib import nullcontext
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -17,9 +18,12 @@ from elastic_train.diloco.model_tensors import frozen_parameters
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.replica.script import gradients as gradients_module
 from elastic_train.replica.script import once_a_step
+from elastic_train.replica.script.matrices import Matrices
 from elastic_train.replica.script.once_a_step import OnceAStep
 from elastic_train.replica.script.state import ScriptState
 from elastic_train.replica.script.step import ScriptStep
+from elastic_train.replica.script.variables import reached_from
+from elastic_train.replica.script.weight_copies import WeightCopies
 from tests.support import buffer_zoo
 
 
@@ -345,9 +349,14 @@ def test_a_replica_that_was_left_out_of_its_step_follows_a_later_one_with_anothe
     assert not late.parts.problem
 
 
-def guard_of(replica, state):
+def guard_of(replica, state, **variables):
     parts, group = replica.parts, ReplicaGroup(1)
-    return OnceAStep(parts, ScriptState({}, parts.model.device, group, entries=state, shared=parts.live_objects), group)
+    own, matrices = (
+        ScriptState({}, parts.model.device, group, entries=state, shared=parts.live_objects),
+        Matrices(parts.model),
+    )
+    own.add_copies(copies := WeightCopies(reached_from(variables, []), matrices, replica.model.parameters(), group))
+    return OnceAStep(parts, own, copies, matrices, group)
 
 
 def test_an_average_s_update_after_a_batch_that_ends_no_step_is_taken_back_with_its_count():
@@ -366,6 +375,34 @@ def test_an_average_s_update_after_a_batch_that_ends_no_step_is_taken_back_with_
             each.update_parameters(model)
 
     torch.testing.assert_close(average.state_dict(), plain.state_dict(), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+def test_so_is_the_first_update_of_a_copy_that_is_not_in_the_state_unless_it_ends_the_run(monkeypatch, is_large):
+    monkeypatch.setattr(once_a_step, "_SMALL_BYTES", 0 if is_large else 1 << 20)
+    model = nn.Linear(3, 2)
+    target, reference = copy.deepcopy(model), copy.deepcopy(model)
+    guard = guard_of(with_sgd(model), {}, target=target, reference=reference)
+    model.weight.data += torch.randn(2, 3)
+
+    guard.watch(10)
+    target.weight.data.lerp_(model.weight.detach(), 0.1)
+    guard.settle(10)
+
+    assert torch.equal(target.weight, reference.weight) != is_large
+    assert ("changed variable target after a batch" in guard.problem) == is_large
+    assert guard._copies.travelling() == ([] if is_large else ["target"])
+
+
+def test_so_is_the_update_of_an_average_in_an_array():
+    model, state = nn.Linear(3, 2), {"average": np.zeros((2, 3))}
+    guard = guard_of(with_sgd(model, state=state), state)
+
+    guard.watch(10)
+    state["average"] += 1
+    guard.settle(10)
+
+    assert not state["average"].any()
 
 
 class EveryThirdCall(nn.Module):

@@ -10,6 +10,7 @@ from unittest import mock
 import pytest
 import torch
 from torch import nn
+from torch.nn.utils import parameters_to_vector
 from torch.optim.swa_utils import AveragedModel
 
 import elastic_train
@@ -68,6 +69,11 @@ def lerp(means, model):
         mean.data.lerp_(weight.detach(), 0.5)
 
 
+def in_closure(model):
+    means = [each.detach().clone() for each in model.parameters()]
+    return lambda model: lerp(means, model) if model else means
+
+
 COPIES = {
     "module": (copy.deepcopy, lambda own, model: lerp(own.parameters(), model), lambda own: own.state_dict()),
     "averaged model": (AveragedModel, AveragedModel.update_parameters, AveragedModel.state_dict),
@@ -81,11 +87,34 @@ COPIES = {
         lambda own, model: lerp(own[-1][0][0][0].parameters(), model),
         lambda own: own[-1][0][0][0].state_dict(),
     ),
+    "in a closure": (in_closure, lambda own, model: own(model), lambda own: own(None)),
+    "behind a method": (
+        lambda model: Counting(model).update,
+        lambda own, model: own(model),
+        lambda own: vars(own.__self__),
+    ),
+    "arrays": (
+        lambda model: [model.weight.detach().numpy().copy()],
+        lambda own, model: lerp([torch.from_numpy(own[0])], model),
+        list,
+    ),
+    "flat": (
+        lambda model: torch.zeros(8),
+        lambda own, model: own.lerp_(parameters_to_vector(model.parameters()).detach(), 0.5),
+        torch.clone,
+    ),
+    "another model": (lambda _: nn.Linear(5, 7), lambda own, _: own.weight.data.mul_(0.9), nn.Module.state_dict),
     "in a callback": (
         lambda model: SimpleNamespace(callbacks=[{"ema": Counting(model)}]),
         lambda own, model: own.callbacks[0]["ema"].update(model),
         lambda own: vars(own.callbacks[0]["ema"]),
     ),
+}
+
+
+NO_AVERAGES = {
+    "to draw samples": (copy.deepcopy, lambda own, model: own.load_state_dict(model.state_dict()), None),
+    "statistic": (lambda model: torch.zeros_like(model.weight), lambda own, _: own.add_(torch.randn(2, 3)), None),
 }
 
 
@@ -187,10 +216,17 @@ def test_after_the_loop_the_script_can_free_a_copy():
 
 
 @pytest.mark.parametrize(
-    ("kind", "every", "is_refused"), [("module", 1, True), ("module", 3, False), ("tensor", 1, False)]
+    ("kind", "every", "is_refused"),
+    [
+        ("module", 1, True),
+        ("module", 3, True),
+        ("tensor", 1, True),
+        ("to draw samples", 1, False),
+        ("statistic", 1, False),
+    ],
 )
-def test_with_accumulation_only_a_copy_that_follows_each_batch_is_refused(kind, every, is_refused):
-    model, (make, update, _) = nn.Linear(3, 2), COPIES[kind]
+def test_with_accumulation_only_an_average_that_follows_each_batch_is_refused(kind, every, is_refused):
+    model, (make, update, _) = nn.Linear(3, 2), (COPIES | NO_AVERAGES)[kind]
     own = make(model)
     outcome = pytest.raises(ConfigError, match="changed variable own after a batch") if is_refused else nullcontext()
 

@@ -1,0 +1,61 @@
+"""Tells which of a script's tensors and arrays look like its trained weights, and which are averages of them."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+from typing import Any
+
+import torch
+from torch import nn
+from torch.distributed.tensor import DTensor
+
+from elastic_train.tensors.samples import is_plain_float, sample
+
+_LEAST_NUMBERS = 4
+_ROUNDINGS, _CLEAR = 4, 16
+"""An update may err by so many roundings, and says nothing unless it is so many times larger than that."""
+
+
+class Matrices:
+    """A model's trained matrices. A tensor with the shape of a bias may well be a statistic of the batches."""
+
+    def __init__(self, model: nn.Module) -> None:
+        trained = [each for each in model.parameters() if each.requires_grad]
+        self._by_shape: dict[tuple[int, ...], list[list[nn.Parameter]]] = defaultdict(list)
+        for parameter in trained:
+            if parameter.dim() > 1:
+                self._by_shape[parameter.shape].append([parameter])
+        if len(trained) > 1 and not any(isinstance(each, DTensor) for each in trained):
+            # As parameters_to_vector makes it.
+            self._by_shape[sum(map(torch.numel, trained)),].append(trained)
+
+    def fit(self, value: Any) -> bool:
+        """Return whether the value has the shape of one."""
+        return is_plain_float(value) and value.shape in self._by_shape
+
+    def samples(self, shape: tuple[int, ...]) -> list[torch.Tensor]:
+        """Return a sample of each that has this shape."""
+        return [
+            sample(parts[0] if len(parts) == 1 else torch.cat([each.detach().cpu().flatten() for each in parts]))
+            for parts in self._by_shape[shape]
+        ]
+
+
+def is_averaged(before: torch.Tensor, after: torch.Tensor, weights: Iterable[torch.Tensor]) -> bool:
+    """Return whether all numbers of a sample have moved the same part of the way to those of one of the ``weights``.
+
+    An EMA and SWA do so to the last bits. A plain copy goes all the way, and gradients or noise go elsewhere.
+    """
+    if before.shape != after.shape or int((before != after).sum()) < _LEAST_NUMBERS:
+        return False
+    start, end = before.double(), after.double()
+    rounding = _ROUNDINGS * torch.finfo(after.dtype).eps * max(start.norm(), end.norm())
+    move = end - start
+    for target in (each.double() for each in weights if each.shape == start.shape):
+        way = target - start
+        share = move.dot(way) / way.dot(way)
+        is_partial = min(move.norm(), (target - end).norm()) > _CLEAR * rounding
+        if is_partial and 0 < share < 1 and (move - share * way).norm() <= rounding:
+            return True
+    return False

@@ -1,0 +1,104 @@
+"""Averages that a run cannot carry are noticed, and nothing else that has the shapes of the weights."""
+
+import copy
+from types import SimpleNamespace
+
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+from torch import nn
+from torch.nn.utils import parameters_to_vector
+from torch.optim.swa_utils import AveragedModel
+
+from elastic_train.replica.script import lost_averages
+from elastic_train.replica.script.lost_averages import LostAverages
+from elastic_train.replica.script.matrices import Matrices, is_averaged
+from elastic_train.replica.script.variables import reached_from
+
+
+def made_in_the_loop(own, model, _):
+    own.average = getattr(own, "average", None) or AveragedModel(model)
+    own.average.update_parameters(model)
+
+
+def assigned_anew(own, model, _):
+    weights = model.state_dict()
+    own.average = {name: 0.9 * getattr(own, "average", weights)[name] + 0.1 * weights[name] for name in weights}
+
+
+def on_each_parameter(own, model, _):
+    own.average = model
+    for each in model.parameters():
+        each.running = getattr(each, "running", each).detach().lerp(each.detach(), 0.01)
+
+
+def flat(own, model, _):
+    weights = parameters_to_vector(model.parameters()).detach()
+    own.average = getattr(own, "average", weights).lerp(weights, 0.1)
+
+
+def in_an_array(own, model, _):
+    weights = model[0].weight.detach().numpy()
+    own.average = 0.9 * getattr(own, "average", weights) + 0.1 * weights
+
+
+def a_step_behind(own, model, _):
+    if hasattr(own, "last"):
+        own.average = getattr(own, "average", own.last).lerp(own.last, 0.1)
+    own.last = model[0].weight.detach().clone()
+
+
+def late_and_rare(own, model, step):
+    if step >= 50 and step % 10 == 0:
+        assigned_anew(own, model, step)
+
+
+def temporaries(own, model, _):
+    weight = model[0].weight
+    own.copy, own.half, own.live = copy.deepcopy(model), weight.detach().bfloat16(), model.state_dict()
+    own.gradient, own.noise = weight.grad.clone(), torch.randn_like(weight)
+    own.adapted = weight.detach() - 0.05 * weight.grad
+    own.sum = getattr(own, "sum", 0) + weight.grad
+
+
+def problem_of(after_step, monkeypatch, carried=lambda own: []):
+    monkeypatch.setattr(lost_averages, "_TIME_PER_SEARCH", 0)
+    torch.manual_seed(0)
+    model, own = nn.Sequential(nn.Linear(6, 5), nn.Tanh(), nn.Linear(5, 1)), SimpleNamespace()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1, 0.9)
+    lost = LostAverages(Matrices(model), lambda: reached_from({"own": own}, []), lambda: carried(own))
+    for step in range(1, 101):
+        optimizer.zero_grad()
+        (model(torch.randn(8, 6)) - 1).square().mean().backward()
+        optimizer.step()
+        after_step(own, model, step)
+        lost.look()
+    return lost.problem
+
+
+@pytest.mark.parametrize(
+    "after_step", [made_in_the_loop, assigned_anew, on_each_parameter, flat, in_an_array, a_step_behind, late_and_rare]
+)
+def test_an_average_is_named(after_step, monkeypatch):
+    assert "an average of the weights in `own.average" in problem_of(after_step, monkeypatch)
+
+
+def test_what_lasts_for_one_step_is_none(monkeypatch):
+    assert problem_of(temporaries, monkeypatch) == ""
+
+
+@pytest.mark.parametrize("as_carried", [lambda each: each, torch.clone, torch.Tensor.bfloat16])
+def test_one_that_the_state_has_is_not_lost(as_carried, monkeypatch):
+    assert problem_of(assigned_anew, monkeypatch, lambda own: map(as_carried, own.average.values())) == ""
+
+
+@given(st.integers(0, 1000), st.floats(1e-3, 0.99), st.sampled_from([torch.float32, torch.float64]))
+def test_fuzz_any_share_of_the_way_is_an_average_unless_one_number_strays(seed, share, dtype):
+    before, weights = torch.randn(2, 64, dtype=dtype, generator=torch.Generator().manual_seed(seed))
+    after = (1 - share) * before + share * weights
+
+    assert is_averaged(before, after, [-weights, weights])
+    assert not is_averaged(before, weights, [weights])
+    after[seed % 64] += 1e-3
+    assert not is_averaged(before, after, [weights])
