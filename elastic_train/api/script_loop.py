@@ -295,8 +295,9 @@ class ScriptLoop:
 
         def objects() -> list[Found]:
             in_state = [each.value for each in reached_from({"state": self.state}, [*known, self._model])]
+            copies = [] if self._copies is None else self._copies.present()
             hooks = [[*each._optimizer_step_post_hooks.values()] for each in self._optimizers]
-            return reached_from(script_variables() | {"the optimizers' hooks": hooks}, [*known, *in_state])
+            return reached_from(script_variables() | {"the optimizers' hooks": hooks}, [*known, *in_state, *copies])
 
         def carried() -> list[Any]:
             return [*parts.live_objects().values(), *(each for at in own.entries().values() for each in at.numbers)]
@@ -308,7 +309,7 @@ class ScriptLoop:
         for each in (state, own):
             each.add_copies(self._copies)
         self._once_a_step = OnceAStep(parts, own, self._copies, matrices, self._group)
-        self._lost_averages = LostAverages(matrices, objects, carried)
+        self._lost_averages = LostAverages(matrices, objects, carried, self._group)
 
     def _evaluate_as_the_script(self) -> float | torch.Tensor:
         assert self._evaluate is not None

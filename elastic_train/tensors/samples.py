@@ -28,6 +28,12 @@ def is_plain_float(value: Any) -> bool:
     return is_dense and shard.is_floating_point() and bool(memory_of(shard) or not shard.numel())
 
 
+def is_count(value: Any) -> bool:
+    """Return whether it is a plain tensor of one real number, which no pass trains."""
+    is_plain = type(value) is torch.Tensor and not (value.is_nested or value.is_meta or value.requires_grad)
+    return is_plain and value.numel() == 1 and not value.is_complex()
+
+
 def memory_of(value: Numbers) -> int:
     """Return an address that its views have too; 0 if it has no memory."""
     if isinstance(value, np.ndarray):
@@ -45,12 +51,14 @@ def sample(value: Numbers) -> torch.Tensor:
     if isinstance(value, np.ndarray):
         return torch.from_numpy(value.flat[:: _stride(value.size)])
     flat = local(value.detach()).reshape(-1)
-    return flat[:: _stride(len(flat))].to("cpu", copy=True)
+    return flat[:: _stride(len(flat))].to("cpu", copy=True, memory_format=torch.contiguous_format)
 
 
 def some_numbers(values: Iterable[Numbers]) -> bytes:
     """To compare them. Neither a move to another device nor a wider type changes the result."""
-    return b"".join(sample(each).double().numpy().tobytes() for each in values)
+    # A byte may hold two floats.
+    samples = (each.view(torch.uint8) if each.itemsize == 1 else each.double() for each in map(sample, values))
+    return b"".join(each.numpy().tobytes() for each in samples)
 
 
 def _stride(size: int) -> int:

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
+from torch.distributed._functional_collectives import AsyncCollectiveTensor
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
@@ -23,6 +24,14 @@ class StateMismatch(ValueError):
 def local(tensor: torch.Tensor) -> torch.Tensor:
     """This rank's part of ``tensor``: a view that shares its memory."""
     return tensor.to_local() if isinstance(tensor, DTensor) else tensor
+
+
+def inner_tensors(tensor: torch.Tensor) -> dict[str, torch.Tensor]:
+    """Return the plain tensors that hold the values of a subclass, such as a quantized one of torchao; else none."""
+    if not hasattr(tensor, "__tensor_flatten__") or isinstance(tensor, DTensor | AsyncCollectiveTensor):
+        return {}
+    parts = ((name, getattr(tensor, name)) for name in tensor.__tensor_flatten__()[0])
+    return {f"{name}{at}": each for name, part in parts for at, each in (inner_tensors(part) or {"": part}).items()}
 
 
 def reshard(part: torch.nn.Module) -> None:

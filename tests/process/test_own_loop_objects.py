@@ -1,6 +1,7 @@
 """A script's buffers, gradients and state through a kill and a resume, against a plain loop."""
 
 import itertools
+import runpy
 import signal
 import subprocess
 import sys
@@ -168,6 +169,45 @@ def test_a_joiner_gets_the_weights_that_a_script_has_changed_after_each_step(lau
         weight.mul_(1.001)
     assert not named(run, "fenced")
     assert [float(event["text"]) for event in named(resumed, "script_printed")] == [pytest.approx(weight.item())]
+
+
+HAS_QUANTIZED_PARTS = """
+    import sys, torch, elastic_train
+    from torch import nn
+    from torchao.quantization import Int8WeightOnlyConfig, quantize_
+
+    def build():
+        torch.manual_seed(0)
+        model, teacher = (nn.Sequential(nn.Embedding(8, 32), nn.Linear(32, 32), nn.Linear(32, 32)) for _ in range(2))
+        for frozen in (model[1], teacher):
+            quantize_(frozen.requires_grad_(False), Int8WeightOnlyConfig())
+        optimizer = torch.optim.SGD([each for each in model.parameters() if each.requires_grad], 0.1)
+        return model, teacher, optimizer
+
+    if __name__ == "__main__":
+        model, teacher, optimizer = build()
+        with elastic_train.join(model, optimizer) as run:
+            for batch in run.batches(torch.utils.data.DataLoader(range(8), 4)):
+                (loss := (model(batch) - teacher(batch)).square().mean()).backward()
+                run.step(loss)
+        torch.save(model[2].weight, sys.argv[1])
+"""
+
+
+@pytest.mark.slow
+def test_frozen_weights_and_a_teacher_may_be_quantized(launch, tmp_path):
+    (script := tmp_path / "train.py").write_text(textwrap.dedent(HAS_QUANTIZED_PARTS))
+    layout, saved = {"training.steps": 100_000, "orchestrator.replicas": 2}, tmp_path / "weight.pt"
+    run, _ = through_a_kill_and_a_resume(
+        launch, str(script), layout, step_s=0.05, further_steps=3, arguments=(str(saved),)
+    )
+
+    model, teacher, optimizer = runpy.run_path(str(script))["build"]()
+    for _ in range(named(run, "checkpoint_saved")[-1]["inner_step"] + 3):
+        (model(torch.arange(8)) - teacher(torch.arange(8))).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    torch.testing.assert_close(torch.load(saved), model[2].weight)
 
 
 TRAINS_A_CRITIC = """

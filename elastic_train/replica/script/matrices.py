@@ -13,7 +13,7 @@ from torch.distributed.tensor import DTensor
 from elastic_train.tensors.samples import is_plain_float, sample
 
 _LEAST_NUMBERS = 4
-_ROUNDINGS, _CLEAR = 4, 16
+_ROUNDINGS, _CLEAR = 2, 8
 """An update may err by so many roundings, and says nothing unless it is so many times larger than that."""
 
 
@@ -22,6 +22,7 @@ class Matrices:
 
     def __init__(self, model: nn.Module) -> None:
         trained = [each for each in model.parameters() if each.requires_grad]
+        self._own = {id(each) for each in model.parameters()}
         self._by_shape: dict[tuple[int, ...], list[list[nn.Parameter]]] = defaultdict(list)
         for parameter in trained:
             if parameter.dim() > 1:
@@ -34,10 +35,14 @@ class Matrices:
         """Return whether the value has the shape of one."""
         return is_plain_float(value) and value.shape in self._by_shape
 
+    def may_be_copied_in(self, value: Any) -> bool:
+        """As ``fit``, but false for the model's own parameters."""
+        return id(value) not in self._own and self.fit(value)
+
     def samples(self, shape: tuple[int, ...]) -> list[torch.Tensor]:
         """Return a sample of each that has this shape."""
         return [
-            sample(parts[0] if len(parts) == 1 else torch.cat([each.detach().cpu().flatten() for each in parts]))
+            sample(parts[0] if len(parts) == 1 else torch.cat([each.detach().flatten() for each in parts]))
             for parts in self._by_shape[shape]
         ]
 
@@ -51,11 +56,13 @@ def is_averaged(before: torch.Tensor, after: torch.Tensor, weights: Iterable[tor
         return False
     start, end = before.double(), after.double()
     rounding = _ROUNDINGS * torch.finfo(after.dtype).eps * max(start.norm(), end.norm())
-    move = end - start
-    for target in (each.double() for each in weights if each.shape == start.shape):
-        way = target - start
+    move, targets = end - start, [each.double() for each in weights if each.shape == start.shape]
+    # Weight decay alone moves in a straight line, on which a copy of an earlier step lies part of the way too.
+    unscaled = move - start * (move.dot(start) / start.dot(start)).nan_to_num()
+    if min(each.norm() for each in (unscaled, *(target - end for target in targets))) <= _CLEAR * rounding:
+        return False
+    for way in (target - start for target in targets):
         share = move.dot(way) / way.dot(way)
-        is_partial = min(move.norm(), (target - end).norm()) > _CLEAR * rounding
-        if is_partial and 0 < share < 1 and (move - share * way).norm() <= rounding:
+        if 0 < share < 1 and (move - share * way).norm() <= rounding:
             return True
     return False

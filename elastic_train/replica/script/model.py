@@ -22,7 +22,7 @@ from elastic_train.replica.script.buffers import NO_SLOT, OtherBuffers
 from elastic_train.replica.script.norm_statistics import COUNT, NormStatistics, Place
 from elastic_train.replica.wrapped.layers import layer_list
 from elastic_train.tensors.samples import some_numbers
-from elastic_train.tensors.shards import local
+from elastic_train.tensors.shards import inner_tensors, local
 
 _OUTSIDE = "outside"
 
@@ -142,7 +142,13 @@ class SharedModel(nn.Module):
             return self._twins.setdefault(module, self._twin_of(inner, path))
         twin = self._twins[module] = nn.Module()
         for name, parameter in module.named_parameters(recurse=False, remove_duplicate=False):
-            if parameter not in self._teachers:
+            if parameter in self._teachers:
+                continue
+            # Only the parts of a quantized weight can be hashed, sent and stored.
+            parts = {} if parameter.requires_grad else inner_tensors(parameter)
+            for part, each in parts.items():
+                twin._parameters[f"{name}_{part}"] = _checked(nn.Parameter(each, requires_grad=False), path + name)
+            if not parts:
                 twin._parameters[name] = _checked(parameter, path + name)
         for name, buffer in module._buffers.items():
             place = self._places[path + name] = Place(module, name)
@@ -169,6 +175,8 @@ def _unwrapped(module: Any) -> nn.Module:
 def _checked(parameter: Any, name: str) -> Any:
     if parameter.is_complex():
         raise ConfigError(f"the parameter {name} is complex: keep it as torch.view_as_real shows it")
+    if not parameter.requires_grad and inner_tensors(local(parameter)):
+        raise ConfigError(f"the parameter {name} is quantized and sharded: leave it out of FSDP, by ignored_params")
     # Peers read the memory of a frozen one as it is, which channels_last has in another order.
     if not (parameter.requires_grad or parameter.is_contiguous()):
         parameter.data = parameter.data.contiguous()

@@ -17,7 +17,7 @@ from elastic_train.replica.script.matrices import Matrices, is_averaged
 from elastic_train.replica.script.state import ScriptState
 from elastic_train.replica.script.step import ScriptStep
 from elastic_train.replica.script.weight_copies import WeightCopies
-from elastic_train.tensors.samples import Numbers, sample, some_numbers, spread
+from elastic_train.tensors.samples import is_count, sample, some_numbers, spread
 
 _FIRST_STEPS = 4
 """They show what a script does. In the very first an EMA may equal its model, and the next may have a rate of 0."""
@@ -122,7 +122,7 @@ class OnceAStep:
         marks = {}
         for name, (plain, numbers, is_copy) in self._state.entries(copies).items():
             if averages := spread([each for each in numbers if self._matrices.fit(each)]):
-                counts = spread([each for each in numbers if _is_count(each)])
+                counts = spread(list(filter(is_count, numbers)))
                 samples = [(each.shape, sample(each)) for each in averages]
                 shown = some_numbers([*counts, *(each for _, each in samples)])
                 marks[name] = _Mark((plain, shown), samples, sum(each.nbytes for each in numbers), is_copy)
@@ -158,10 +158,6 @@ class OnceAStep:
             # The script has not declared it, so it may as well be a statistic, or a copy to draw samples from.
             return any(is_averaged(old, new, self._matrices.samples(shape)) for (shape, old), (_, new) in pairs)
         return any(some_numbers([old]) != some_numbers([new]) for (_, old), (_, new) in pairs)
-
-
-def _is_count(value: Numbers) -> bool:
-    return isinstance(value, torch.Tensor) and value.numel() == 1 and not value.is_complex()
 
 
 def _is_schedule(value: Any) -> bool:

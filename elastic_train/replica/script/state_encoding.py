@@ -25,7 +25,7 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 
 from elastic_train import runtime
-from elastic_train.tensors.shards import local
+from elastic_train.tensors.shards import inner_tensors, local
 
 MISSING: Any = object()
 """Stands for a value that the loading script lacks."""
@@ -141,6 +141,8 @@ class ValueEncoder:
         if isinstance(value, torch.Tensor):
             if value.layout != torch.strided or value.is_quantized or value.is_nested:
                 raise _NotCarried("whose layout is not carried: keep it dense")
+            if inner_tensors(value):
+                raise _NotCarried("which is made of other tensors, as a quantized one is: keep it as a plain tensor")
             if isinstance(value, DTensor):
                 self._require_own(value, path)
             tensor = self.tensors[path] = value.detach().resolve_conj()

@@ -19,7 +19,7 @@ from elastic_train.data import read_monitor
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.replica.script.matrices import Matrices
 from elastic_train.replica.script.variables import Found, TensorPlace, attributes_of, places_in
-from elastic_train.tensors.samples import Numbers, is_plain_float, memory_of, some_numbers, spread
+from elastic_train.tensors.samples import Numbers, is_count, is_plain_float, memory_of, some_numbers, spread
 from elastic_train.tensors.shards import reshard
 
 _MOST_COPIES = 16
@@ -34,7 +34,7 @@ class Copy:
     """What a state needs to carry it and its counts, by the script's names."""
     watched: Sequence[TensorPlace]
     size: int
-    """The bytes of its matrices."""
+    """The bytes of its tensors."""
     numbers: bytes = b""
     """Some of them, when the script last had its turn after a step."""
     has_changed: bool = False
@@ -68,6 +68,10 @@ class WeightCopies:
     @property
     def objects(self) -> dict[str, Any]:
         return {name: value for copy in self._copies.values() for name, value in copy.objects.items()}
+
+    def present(self) -> list[Any]:
+        """Return the script's objects for which they stand by now."""
+        return [each.present() if isinstance(each, _Attribute) else each for each in self.objects.values()]
 
     def travelling(self) -> list[str]:
         """Return the names of the ``objects`` that a peer or a checkpoint must get."""
@@ -112,8 +116,11 @@ class _Attribute:
     def __init__(self, found: Found) -> None:
         self._attributes, self._name = attributes_of(found.owner), found.attribute
 
+    def present(self) -> Any:
+        return self._attributes.get(self._name)
+
     def state_dict(self) -> dict[str, Any]:
-        return {self._name: self._attributes.get(self._name)}
+        return {self._name: self.present()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._attributes.update(state)
@@ -137,7 +144,7 @@ class _Counts:
     def _numbers(self) -> dict[str, Any]:
         attributes = [(name, each) for name, each in list(self._attributes.items()) if name != "training"]
         plain = {name: each for name, each in attributes if type(each) in _NUMBERS}
-        return plain | {name: each.item() for name, each in attributes if _is_count(each)}
+        return plain | {name: each.item() for name, each in attributes if is_count(each)}
 
 
 def _matrices_of(found: Found, matrices: Matrices, taken: set[int]) -> list[TensorPlace]:
@@ -171,11 +178,10 @@ def _copy_of(found: Found, places: Sequence[TensorPlace]) -> Copy:
             objects[f"{path}.*"] = _Counts(attributes)
     # Without their first values, which the script may replace.
     watched = [place._replace(value=None) for place in spread(places)]
-    copy = Copy(objects, watched, sum(place.value.nbytes for place in places))
+    copy = Copy(objects, watched, sum(map(_size_of, places_in(found))))
     copy.numbers = copy.look()
     return copy
 
 
-def _is_count(value: Any) -> bool:
-    is_plain = type(value) is torch.Tensor and not (value.is_nested or value.is_meta or value.requires_grad)
-    return is_plain and value.numel() == 1
+def _size_of(place: TensorPlace) -> int:
+    return int(place.value.nbytes) if is_plain_float(place.value) else 0

@@ -2,6 +2,7 @@
 
 import copy
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import torch
@@ -11,6 +12,7 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector
 from torch.optim.swa_utils import AveragedModel
 
+from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.replica.script import lost_averages
 from elastic_train.replica.script.lost_averages import LostAverages
 from elastic_train.replica.script.matrices import Matrices, is_averaged
@@ -67,7 +69,7 @@ def problem_of(after_step, monkeypatch, carried=lambda own: []):
     torch.manual_seed(0)
     model, own = nn.Sequential(nn.Linear(6, 5), nn.Tanh(), nn.Linear(5, 1)), SimpleNamespace()
     optimizer = torch.optim.SGD(model.parameters(), 0.1, 0.9)
-    lost = LostAverages(Matrices(model), lambda: reached_from({"own": own}, []), lambda: carried(own))
+    lost = LostAverages(Matrices(model), lambda: reached_from({"own": own}, []), lambda: carried(own), ReplicaGroup(1))
     for step in range(1, 101):
         optimizer.zero_grad()
         (model(torch.randn(8, 6)) - 1).square().mean().backward()
@@ -102,3 +104,18 @@ def test_fuzz_any_share_of_the_way_is_an_average_unless_one_number_strays(seed, 
     assert not is_averaged(before, weights, [weights])
     after[seed % 64] += 1e-3
     assert not is_averaged(before, after, [weights])
+
+
+@pytest.mark.parametrize("lag", [1, 2])
+def test_an_earlier_copy_of_weights_that_only_decay_is_no_average(lag):
+    weights = [torch.linspace(-1, 1, 64) * 0.999**step for step in range(4)]
+
+    assert not is_averaged(weights[2 - lag], weights[3 - lag], weights[2:])
+
+
+def test_a_rank_reads_its_state_when_another_has_found_an_average():
+    carried, group = mock.Mock(return_value=[]), mock.Mock(any=lambda _: True)
+
+    LostAverages(Matrices(nn.Linear(2, 2)), list, carried, group).look()
+
+    carried.assert_called_once()
