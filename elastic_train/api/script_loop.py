@@ -28,17 +28,11 @@ from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.incarnation import TrainEnd
 from elastic_train.replica.script.data import OwnData, ScriptData, StepShape
+from elastic_train.replica.script.guards import Guards
 from elastic_train.replica.script.loader import ScriptLoader
-from elastic_train.replica.script.lost_averages import LostAverages
-from elastic_train.replica.script.matrices import Matrices
-from elastic_train.replica.script.once_a_step import OnceAStep
-from elastic_train.replica.script.other_optimizers import OtherOptimizers
 from elastic_train.replica.script.state import ScriptState
 from elastic_train.replica.script.step import ScriptStep, run_evaluation
-from elastic_train.replica.script.variables import Found, reached_from, script_variables
-from elastic_train.replica.script.weight_copies import WeightCopies
 from elastic_train.replica.steps import Pass, Steps
-from elastic_train.tensors.shards import reshard
 
 if TYPE_CHECKING:
     from elastic_train.data.loader import Batch
@@ -81,10 +75,7 @@ class ScriptLoop:
         self._data: OwnData | None = None
         self._parts: ScriptStep | None = None
         self._state: ScriptState | None = None
-        self._once_a_step: OnceAStep | None = None
-        self._copies: WeightCopies | None = None
-        self._lost_averages: LostAverages | None = None
-        self._other_optimizers = OtherOptimizers()
+        self._guards: Guards
         self._finished: FinishedStage | None = None
         """None unless the run has trained this stage before the process came to it."""
         self._trainer: ScriptTrainer | None = None
@@ -160,11 +151,10 @@ class ScriptLoop:
                 "run.step(loss) has no batch: call it once for each batch of run.batches, which gives a batch to "
                 "several steps with repeat=STEPS"
             )
-        with self._on_host(), self._other_optimizers.in_the_run():
-            assert self._once_a_step is not None
+        with self._on_host(), self._guards.other_optimizers.in_the_run():
             is_new = self._take_pass(loss, weight)
             if not (is_new or self._is_warming_up):
-                self._once_a_step.watch(self.step_number)
+                self._guards.once_a_step.watch(self.step_number)
         tell_accelerate(ends_step=is_new)
         return is_new
 
@@ -270,7 +260,16 @@ class ScriptLoop:
             shared=parts.live_objects,
         )
         self._state = state = state_with({"run": parts}, before_export=data.find_changed_entries)
-        self._watch_objects(parts, state, state_with({}), given)
+        self._guards = Guards(
+            self._model,
+            parts,
+            self.state,
+            state_with({}),
+            self._group,
+            data=() if given is None else (given.dataset, given.loader),
+            is_first_stage=thread is None or not thread.first_step,
+        )
+        state.add_copies(self._guards.copies)
         if thread is None:
             self._alone = LoopAlone(parts, self._group.rank)
             return parts
@@ -288,28 +287,6 @@ class ScriptLoop:
         if self._own_length not in (None, self._length):
             self._trainer.note(f"--training.steps {self._length} replaces the script's own {self._own_length} steps")
         return parts
-
-    def _watch_objects(self, parts: ScriptStep, state: ScriptState, own: ScriptState, given: GivenData | None) -> None:
-        """Look through the script's variables for what ``join`` has not got. ``own`` lacks the run's part."""
-        known = [*self._optimizers, *([] if given is None else [given.dataset, given.loader])]
-
-        def objects() -> list[Found]:
-            in_state = [each.value for each in reached_from({"state": self.state}, [*known, self._model])]
-            copies = [] if self._copies is None else self._copies.present()
-            hooks = [[*each._optimizer_step_post_hooks.values()] for each in self._optimizers]
-            return reached_from(script_variables() | {"the optimizers' hooks": hooks}, [*known, *in_state, *copies])
-
-        def carried() -> list[Any]:
-            return [*parts.live_objects().values(), *(each for at in own.entries().values() for each in at.numbers)]
-
-        # Otherwise FSDP may show parameters that it has gathered, which would count as a copy.
-        reshard(self._model)
-        matrices = Matrices(parts.model)
-        self._copies = WeightCopies(objects(), matrices, [*self._model.parameters(), *carried()], self._group)
-        for each in (state, own):
-            each.add_copies(self._copies)
-        self._once_a_step = OnceAStep(parts, own, self._copies, matrices, self._group)
-        self._lost_averages = LostAverages(matrices, objects, carried, self._group)
 
     def _evaluate_as_the_script(self) -> float | torch.Tensor:
         assert self._evaluate is not None
@@ -351,7 +328,7 @@ class ScriptLoop:
             with (
                 parts.optimizers.reserved(self._model, parts.gradients.may_zero),
                 parts.gradients.watching(),
-                self._other_optimizers.watching(),
+                self._guards.other_optimizers.watching(),
             ):
                 yield from self._hand_out(parts) if self._finished is None else self._pass_through(parts)
         self._end()
@@ -395,7 +372,7 @@ class ScriptLoop:
     def _lend(self, batch: Any) -> Iterator[Any]:
         tell_accelerate(ends_step=True)
         try:
-            with self._other_optimizers.in_the_script():
+            with self._guards.other_optimizers.in_the_script():
                 yield batch
         except GeneratorExit:
             self._is_left = True
@@ -456,20 +433,12 @@ class ScriptLoop:
         """Take what the script has done since ``run.step``."""
         assert self._parts is not None
         assert self._state is not None
-        assert self._once_a_step is not None
-        assert self._copies is not None
-        assert self._lost_averages is not None
-        self._once_a_step.settle(self.step_number)
+        self._guards.once_a_step.settle(self.step_number)
         if not self._has_stepped:
             return
-        self._copies.look()
         self._parts.after_step()
-        problems = [self._state.find_problem(), self._parts.problem, self._once_a_step.problem]
-        # Alone there is nothing to average, and no restart.
-        if self._trainer is not None:
-            self._lost_averages.look()
-            problems += [self._other_optimizers.problem, self._lost_averages.problem]
-        if problem := next(filter(None, problems), ""):
+        of_guards = self._guards.after_step(is_alone=self._trainer is None)
+        if problem := self._state.find_problem() or self._parts.problem or of_guards:
             if self._trainer is None:
                 raise ConfigError(problem)
             self._trainer.stop_for(problem)
@@ -499,7 +468,6 @@ class ScriptLoop:
     def _end(self) -> None:
         """Wait until this replica is to go on with the script. Any other ends here."""
         assert self._parts is not None
-        assert self._copies is not None
         self._has_ended = self._has_stepped = True
         tell_accelerate(ends_step=True)
         self._made = {}
@@ -513,7 +481,7 @@ class ScriptLoop:
                 # The samples of a later stage have the same names.
                 read_monitor.current().skipped = frozenset()
             self._parts.end()
-        self._copies.release()
+        self._guards.copies.release()
         if self._alone is not None and self._evaluate is not None:
             run_evaluation(self._model, self._evaluate)
         # A later stage may begin with new layers, which must be the same in all replicas and after each restart.

@@ -251,6 +251,38 @@ def test_what_join_cannot_keep_equal_ends_the_run_with_a_checkpoint(launch, tmp_
     assert named(run, "checkpoint_saved")
 
 
+REPLACES_ITS_TARGET = """
+    import copy, sys, torch, elastic_train
+    model = torch.nn.Linear(4, 4)
+    target, state = copy.deepcopy(model), {"more": {}} if "more" in sys.argv else {}
+    with elastic_train.join(model, torch.optim.SGD(model.parameters(), 0.1), state=state) as run:
+        for batch in run.batches(torch.randn(50, 4), 2):
+            (loss := (model(batch) - target(batch)).sin().sum()).backward()
+            if run.step(loss) and run.step_number % 12 == 0:
+                if sys.argv[1:]:
+                    target.load_state_dict(model.state_dict())
+                else:
+                    target = copy.deepcopy(model)
+"""
+
+
+@pytest.mark.slow
+def test_a_run_that_has_ended_for_a_replaced_copy_is_resumed_once_that_changes_in_place(launch, tmp_path):
+    (script := tmp_path / "train.py").write_text(textwrap.dedent(REPLACES_ITS_TARGET))
+    run = launch(str(script), *as_flags({"training.steps": 100_000, "orchestrator.replicas": 2}))
+    assert run.wait(END_S) == 2, run.tail()
+    assert "another copy of the weights to `target`" in run.tail()
+    flags = as_flags({"resume": run.run_dir, "training.steps": named(run, "checkpoint_saved")[-1]["inner_step"] + 20})
+
+    with_more = launch(str(script), *flags, arguments=("more",), name="with_more")
+    assert with_more.wait(END_S) == 2, with_more.tail()
+    assert "give join the state that it had" in with_more.tail()
+
+    mended = launch(str(script), *flags, arguments=("mended",), name="mended")
+    assert mended.wait(END_S) == 0, mended.tail()
+    assert any("changes `target`" in event["text"] for event in named(mended, "note"))
+
+
 BUFFERS_OF_EACH_RANK = """
     import torch, elastic_train
     torch.distributed.init_process_group("gloo")

@@ -58,7 +58,7 @@ from elastic_train.replica.own_code.optimizer_numbers import IN_GROUP
 from elastic_train.replica.titan.muon import Muon
 from elastic_train.replica.training_state import TrainingState, set_lr_step
 from elastic_train.storage.store_path import Location
-from elastic_train.tensors.shards import local
+from elastic_train.tensors.shards import StateMismatch, local
 
 Flat = Mapping[str, torch.Tensor]
 """A float32 tensor for each fragment, by its number (``OuterSync.anchor``)."""
@@ -262,7 +262,7 @@ def load_checkpoint(
             "optimizer and the training.dataloader.virtual_shards of the run that wrote it, on hosts that all see it"
         ) from error
     if state.other is not None:
-        state.other.load(entries[OTHER_STATE])
+        _load_other(checkpoint.path, state.other, entries[OTHER_STATE])
     for key, number in from_groups.items():
         number.fill_(entries[OPTIMIZER][key])
     # Sources that the resume has added come last, and begin at their start.
@@ -293,7 +293,17 @@ def load_script(path: Location, model: nn.Module, optimizers: Any, other: OtherS
             f"the checkpoint {path} of a finished stage cannot be loaded ({error_summary(error)}): let the script "
             "build the model and the optimizer that it had in that stage, on hosts that all see the checkpoint"
         ) from error
-    other.load(entries[OTHER_STATE])
+    _load_other(path, other, entries[OTHER_STATE])
+
+
+def _load_other(path: Location, other: OtherState, stored: Mapping[str, torch.Tensor]) -> None:
+    try:
+        other.load(stored)
+    except StateMismatch as error:
+        raise ConfigError(
+            f"the checkpoint {path} does not fit the script ({error}): give join the state that it had, or begin a "
+            "new run"
+        ) from error
 
 
 @torch.no_grad()

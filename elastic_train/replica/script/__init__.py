@@ -17,10 +17,11 @@
 - ``buffers``: its other buffers, which end as under DDP
 - ``gradients``: keeps the gradients of a step's earlier passes from the script
 - ``optimizers``: its optimizers' moments and learning rates
+- ``guards``: makes and calls the modules that look after its slips
 - ``other_optimizers``: notices a step of one that ``join`` has not got
 - ``variables``: finds the objects that its variables lead to
 - ``weight_copies``: the EMAs and other copies of its weights that it has left out of its state
-- ``lost_averages``: notices an average of its weights that cannot be carried
+- ``lost_copies``: notices such copies that cannot be carried
 - ``matrices``: tells which of its tensors look like the weights, and which follow them
 - ``state``: its other state, as tensors
 - ``state_encoding``: turns its values into JSON, and loads into them

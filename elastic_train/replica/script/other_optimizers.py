@@ -70,8 +70,9 @@ class OtherOptimizers:
         if has_moments or (watched[0] in self._left and self._left[watched[0]] == numbers):
             self.problem = (
                 f"the script trains parameters from batch to batch with another optimizer ({type(optimizer).__name__})"
-                ", whose gradients the replicas do not average: pass join a list of all optimizers, with all modules "
-                "in one nn.ModuleList. In an inner loop, reset its parameters and make it anew for each batch"
+                ", whose gradients the replicas do not average: begin a new run, and pass join a list of all "
+                "optimizers, with all modules in one nn.ModuleList. In an inner loop, reset its parameters and make it "
+                "anew for each batch"
             )
 
     def _after_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:

@@ -1,4 +1,4 @@
-"""Averages that a run cannot carry are noticed, and nothing else that has the shapes of the weights."""
+"""Copies that a run cannot carry are noticed, and nothing else that has the shapes of the weights."""
 
 import copy
 from types import SimpleNamespace
@@ -12,9 +12,10 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector
 from torch.optim.swa_utils import AveragedModel
 
+from elastic_train.data import read_monitor
 from elastic_train.diloco.replica_group import ReplicaGroup
-from elastic_train.replica.script import lost_averages
-from elastic_train.replica.script.lost_averages import LostAverages
+from elastic_train.replica.script import lost_copies
+from elastic_train.replica.script.lost_copies import LostCopies
 from elastic_train.replica.script.matrices import Matrices, is_averaged
 from elastic_train.replica.script.variables import reached_from
 
@@ -64,12 +65,16 @@ def temporaries(own, model, _):
     own.sum = getattr(own, "sum", 0) + weight.grad
 
 
-def problem_of(after_step, monkeypatch, carried=lambda own: []):
-    monkeypatch.setattr(lost_averages, "_TIME_PER_SEARCH", 0)
+def problem_of(after_step, monkeypatch, carried=lambda own: [], before=None, is_meant=True):
+    monkeypatch.setattr(lost_copies, "_TIME_PER_SEARCH", 0)
     torch.manual_seed(0)
     model, own = nn.Sequential(nn.Linear(6, 5), nn.Tanh(), nn.Linear(5, 1)), SimpleNamespace()
     optimizer = torch.optim.SGD(model.parameters(), 0.1, 0.9)
-    lost = LostAverages(Matrices(model), lambda: reached_from({"own": own}, []), lambda: carried(own), ReplicaGroup(1))
+    lost = LostCopies(Matrices(model), lambda: reached_from({"own": own}, []), lambda: carried(own), ReplicaGroup(1))
+    own.target = before and before(model)
+    lost.note_beginning(reached_from({"own": own}, []), lambda _: is_meant)
+    # As the run does, so that no other copy gets its memory.
+    own.first = [own.target]
     for step in range(1, 101):
         optimizer.zero_grad()
         (model(torch.randn(8, 6)) - 1).square().mean().backward()
@@ -116,6 +121,39 @@ def test_an_earlier_copy_of_weights_that_only_decay_is_no_average(lag):
 def test_a_rank_reads_its_state_when_another_has_found_an_average():
     carried, group = mock.Mock(return_value=[]), mock.Mock(any=lambda _: True)
 
-    LostAverages(Matrices(nn.Linear(2, 2)), list, carried, group).look()
+    LostCopies(Matrices(nn.Linear(2, 2)), list, carried, group).look()
 
     carried.assert_called_once()
+
+
+def copy_every(steps, make):
+    return lambda own, model, step: step % steps or setattr(own, "target", make(model))
+
+
+def weights_of(model):
+    return copy.deepcopy(model.state_dict())
+
+
+@pytest.mark.parametrize("make", [copy.deepcopy, weights_of])
+@pytest.mark.parametrize(
+    ("steps", "is_there_before", "is_meant", "outcome"),
+    [
+        (12, True, True, "ends"),
+        (12, False, True, "warns"),
+        (12, True, False, "warns"),
+        (1, True, True, ""),
+        (999, True, True, ""),
+    ],
+    ids=["a target network", "first made in the loop", "left by another stage", "for one step", "never replaced"],
+)
+def test_a_copy_that_is_assigned_anew_and_kept(make, steps, is_there_before, is_meant, outcome, monkeypatch):
+    monkeypatch.setattr(read_monitor, "current", mock.Mock())
+
+    problem = problem_of(
+        copy_every(steps, make), monkeypatch, before=make if is_there_before else None, is_meant=is_meant
+    )
+
+    assert ("another copy of the weights to `own.target`" in problem) == (outcome == "ends")
+    assert any("lacks `own.target`" in call.args[0] for call in read_monitor.current().note.call_args_list) == (
+        outcome == "warns"
+    )
