@@ -267,7 +267,6 @@ class ScriptLoop:
             state_with({}),
             self._group,
             data=() if given is None else (given.dataset, given.loader),
-            is_first_stage=thread is None or not thread.first_step,
         )
         state.add_copies(self._guards.copies)
         if thread is None:
@@ -481,7 +480,7 @@ class ScriptLoop:
                 # The samples of a later stage have the same names.
                 read_monitor.current().skipped = frozenset()
             self._parts.end()
-        self._guards.copies.release()
+        self._guards.end()
         if self._alone is not None and self._evaluate is not None:
             run_evaluation(self._model, self._evaluate)
         # A later stage may begin with new layers, which must be the same in all replicas and after each restart.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from itertools import accumulate
 from typing import Any, TypeVar
 
 import numpy as np
@@ -38,7 +39,11 @@ def memory_of(value: Numbers) -> int:
     """Return an address that its views have too; 0 if it has no memory."""
     if isinstance(value, np.ndarray):
         return memory_of(value.base) if isinstance(value.base, Numbers) else int(value.ctypes.data)
-    return local(value).untyped_storage().data_ptr()
+    try:
+        return local(value).untyped_storage().data_ptr()
+    except NotImplementedError:
+        # As for one that has outlived a call of torch.vmap.
+        return 0
 
 
 def spread(values: Sequence[_Value]) -> Sequence[_Value]:
@@ -46,12 +51,17 @@ def spread(values: Sequence[_Value]) -> Sequence[_Value]:
     return values[:: -(1 + len(values) // _TENSORS)]
 
 
-def sample(value: Numbers) -> torch.Tensor:
-    """Return a host copy of some numbers of this rank's part. Parts of one size give the same places."""
-    if isinstance(value, np.ndarray):
-        return torch.from_numpy(value.flat[:: _stride(value.size)])
-    flat = local(value.detach()).reshape(-1)
-    return flat[:: _stride(len(flat))].to("cpu", copy=True, memory_format=torch.contiguous_format)
+def sample(*values: Numbers) -> torch.Tensor:
+    """Return a host copy of some numbers of this rank's parts, as if they were joined. The size decides which."""
+    flat = [each.flat if isinstance(each, np.ndarray) else local(each.detach()).reshape(-1) for each in values]
+    *offsets, size = accumulate(map(len, flat), initial=0)
+    # It is odd, or it would often meet only a matrix's first column.
+    stride = size // _NUMBERS | 1
+    parts = (
+        torch.as_tensor(each[-at % stride :: stride], device="cpu") for each, at in zip(flat, offsets, strict=True)
+    )
+    copies = [each.clone(memory_format=torch.contiguous_format) for each in parts]
+    return copies[0] if len(copies) == 1 else torch.cat(copies)
 
 
 def some_numbers(values: Iterable[Numbers]) -> bytes:
@@ -59,8 +69,3 @@ def some_numbers(values: Iterable[Numbers]) -> bytes:
     # A byte may hold two floats.
     samples = (each.view(torch.uint8) if each.itemsize == 1 else each.double() for each in map(sample, values))
     return b"".join(each.numpy().tobytes() for each in samples)
-
-
-def _stride(size: int) -> int:
-    """It is odd, or it would often meet only a matrix's first column."""
-    return size // _NUMBERS | 1

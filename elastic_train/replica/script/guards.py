@@ -31,7 +31,6 @@ class Guards:
         group: ReplicaGroup,
         *,
         data: Iterable[Any],
-        is_first_stage: bool,
     ) -> None:
         """
         Args:
@@ -49,10 +48,8 @@ class Guards:
         own.add_copies(self.copies)
         self.once_a_step = OnceAStep(parts, own, self.copies, matrices, group)
         self.other_optimizers = OtherOptimizers()
-        self._lost = LostCopies(matrices, self._not_carried, self._carried, group)
-        declared = set(map(id, in_state))
-        everything = reached_from(self._variables(), self._known)
-        self._lost.note_beginning(everything, lambda each: is_first_stage or id(each) in declared)
+        self._lost = LostCopies(model, matrices, self._not_carried, self._carried, group)
+        self._lost.note_beginning(reached_from(self._variables(), self._known), in_state)
 
     def after_step(self, *, is_alone: bool) -> str:
         """Return why the run cannot go on; empty if it can. A script that is alone has no peers and no restarts."""
@@ -61,6 +58,11 @@ class Guards:
             return self.once_a_step.problem
         self._lost.look()
         return self.once_a_step.problem or self.other_optimizers.problem or self._lost.problem
+
+    def end(self) -> None:
+        """Let go of the script's objects."""
+        self._lost.stop_watching_calls()
+        self.copies.release()
 
     def _variables(self) -> dict[str, Any]:
         hooks = [[*each._optimizer_step_post_hooks.values()] for each in self._parts.optimizers]

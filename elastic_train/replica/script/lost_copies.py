@@ -4,14 +4,16 @@ A restarted replica would begin them anew. But a loop makes many tensors with th
 one step. Two kinds do not:
 
 - An *average*, such as an EMA, shows by how it moves from step to step (``matrices.is_averaged``).
-- A *kept* copy is still there after the next step. In a variable that had one before the loop, as for a target
-  network, it is state. Any other may be what is left of a save, so that gets a warning.
+- A *kept* copy is still there after the next step. It is state if it has replaced an object of the script's ``state``,
+  or a module that the script goes on to call, such as a target network. Any other may be what is left of a save or an
+  evaluation, so that gets a warning.
 """
 
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack
 from functools import cache
 from itertools import islice
 from typing import Any, NamedTuple
@@ -40,8 +42,8 @@ _REMEDY = (
 
 class _Matrix(NamedTuple):
     value: Numbers
-    holder: str
-    """The path of the copy that it is part of; empty if it may as well be data."""
+    holder: Found | None
+    """The copy that it is part of; None if it may as well be data."""
 
 
 class _Seen(NamedTuple):
@@ -56,6 +58,7 @@ class LostCopies:
 
     def __init__(
         self,
+        model: nn.Module,
         matrices: Matrices,
         objects: Callable[[], Iterable[Found]],
         carried: Callable[[], Iterable[Numbers]],
@@ -64,7 +67,11 @@ class LostCopies:
         """``objects`` returns what the script has by now, and ``carried`` what a restarted replica would get."""
         self._matrices, self._objects, self._carried, self._group = matrices, objects, carried, group
         self._first_memory: set[int] = set()
-        self._first_holders: set[str] = set()
+        self._first_holders: dict[str, bool] = {}
+        """By path: whether the script's state has the copy that was there before the loop."""
+        self._model = model
+        self._watching_calls = ExitStack()
+        self._uncalled: set[str] = set()
         self._seen: dict[str, _Seen] = {}
         """By path: those of the running search that have not moved yet."""
         self._steps = self._steps_of_search = 0
@@ -72,29 +79,46 @@ class LostCopies:
         self.problem = ""
         """Why the run cannot go on; empty if it can."""
 
-    def note_beginning(self, objects: Iterable[Found], is_meant: Callable[[Any], bool]) -> None:
-        """Take all of the script's objects before the loop. ``is_meant`` is false for what a loop may have left."""
-        for found in objects:
-            places = self._places_in(found)
+    def note_beginning(self, objects: Iterable[Found], in_state: Iterable[Any]) -> None:
+        """Take all of the script's objects before the loop."""
+        declared = set(map(id, in_state))
+        for found, places in self._with_places(objects):
             self._first_memory.update(memory_of(place.value) for place in places)
-            if _is_copy(found, places) and is_meant(found.value):
-                self._first_holders.add(found.path)
+            if _is_copy(found, places):
+                self._first_holders[found.path] = id(found.value) in declared
 
     def look(self) -> None:
         """All ranks call it after the script's lines that follow a step."""
+        self.stop_watching_calls()
         averages, kept = self._search()
         # A `state_dict` may run collectives.
         if not self._group.any(bool(averages or kept)):
             return
         carried = list(filter(is_plain_float, self._carried()))
-        for holder in {each.holder for each in kept if not _is_among(each.value, carried)}:
-            if holder in self._first_holders:
-                self.problem = f"the script assigns another copy of the weights to `{holder}`, {_REMEDY}"
-            else:
-                text = f"warning: a restarted replica lacks `{holder}`: keep it in `state` if later lines need it"
-                read_monitor.current().note(text, "a kept copy")
+        holders = {holder.path: holder.value for value, holder in kept if holder and not _is_among(value, carried)}
+        for path, holder in holders.items():
+            self._judge_kept(path, holder)
         if lost := [path for path, value in averages.items() if not _is_among(value, carried)]:
             self.problem = f"the script keeps an average of the weights in `{min(lost)}`, {_REMEDY}"
+
+    def stop_watching_calls(self) -> None:
+        self._watching_calls.close()
+        while self._uncalled:
+            _warn_of(self._uncalled.pop())
+
+    def _judge_kept(self, path: str, holder: Any) -> None:
+        def refuse(*_: object) -> None:
+            self.problem = f"the script assigns another copy of the weights to `{path}`, {_REMEDY}"
+            self._uncalled.discard(path)
+
+        if self._first_holders.get(path):
+            refuse()
+        elif path in self._first_holders and isinstance(holder, nn.Module):
+            self._uncalled.add(path)
+            for module in holder.modules():
+                self._watching_calls.enter_context(module.register_forward_pre_hook(refuse))
+        else:
+            _warn_of(path)
 
     def _search(self) -> tuple[dict[str, Numbers], list[_Matrix]]:
         """Return the averages that have moved in this step, by path, and the parts of kept copies."""
@@ -134,15 +158,22 @@ class LostCopies:
 
     def _find(self) -> dict[str, _Matrix]:
         matrices: dict[str, _Matrix] = {}
-        for found in self._objects():
-            places = self._places_in(found)
-            holder = found.path if _is_copy(found, places) else ""
+        for found, places in self._with_places(self._objects()):
+            holder = found if _is_copy(found, places) else None
             for place in spread(places):
                 matrices.setdefault(place.path, _Matrix(place.value, holder))
         return dict(islice(matrices.items(), _MOST_TENSORS))
 
-    def _places_in(self, found: Found) -> list[TensorPlace]:
-        return [each for each in places_in(found) if self._matrices.may_be_copied_in(each.value)]
+    def _with_places(self, objects: Iterable[Found]) -> Iterator[tuple[Found, list[TensorPlace]]]:
+        # FSDP may show parameters that it has gathered.
+        own = set(map(id, [*self._model.parameters(), *self._model.buffers()]))
+        for found in objects:
+            yield found, [at for at in places_in(found) if id(at.value) not in own and self._matrices.fit(at.value)]
+
+
+def _warn_of(path: str) -> None:
+    text = f"warning: a restarted replica lacks `{path}`: keep it in `state` if later lines need it"
+    read_monitor.current().note(text, f"lacks {path.partition('[')[0]}")
 
 
 def _is_copy(found: Found, places: list[TensorPlace]) -> bool:

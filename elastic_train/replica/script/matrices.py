@@ -22,7 +22,6 @@ class Matrices:
 
     def __init__(self, model: nn.Module) -> None:
         trained = [each for each in model.parameters() if each.requires_grad]
-        self._own = {id(each) for each in model.parameters()}
         self._by_shape: dict[tuple[int, ...], list[list[nn.Parameter]]] = defaultdict(list)
         for parameter in trained:
             if parameter.dim() > 1:
@@ -35,16 +34,9 @@ class Matrices:
         """Return whether the value has the shape of one."""
         return is_plain_float(value) and value.shape in self._by_shape
 
-    def may_be_copied_in(self, value: Any) -> bool:
-        """As ``fit``, but false for the model's own parameters."""
-        return id(value) not in self._own and self.fit(value)
-
     def samples(self, shape: tuple[int, ...]) -> list[torch.Tensor]:
         """Return a sample of each that has this shape."""
-        return [
-            sample(parts[0] if len(parts) == 1 else torch.cat([each.detach().flatten() for each in parts]))
-            for parts in self._by_shape[shape]
-        ]
+        return [sample(*parts) for parts in self._by_shape[shape]]
 
 
 def is_averaged(before: torch.Tensor, after: torch.Tensor, weights: Iterable[torch.Tensor]) -> bool:

@@ -147,7 +147,7 @@ class SharedModel(nn.Module):
             # Only the parts of a quantized weight can be hashed, sent and stored.
             parts = {} if parameter.requires_grad else inner_tensors(parameter)
             for part, each in parts.items():
-                twin._parameters[f"{name}_{part}"] = _checked(nn.Parameter(each, requires_grad=False), path + name)
+                twin._parameters[f"{name}_{part}"] = nn.Parameter(_checked(each, path + name), requires_grad=False)
             if not parts:
                 twin._parameters[name] = _checked(parameter, path + name)
         for name, buffer in module._buffers.items():

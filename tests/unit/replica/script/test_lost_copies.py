@@ -65,14 +65,16 @@ def temporaries(own, model, _):
     own.sum = getattr(own, "sum", 0) + weight.grad
 
 
-def problem_of(after_step, monkeypatch, carried=lambda own: [], before=None, is_meant=True):
+def problem_of(after_step, monkeypatch, carried=lambda own: [], before=None, is_declared=False):
     monkeypatch.setattr(lost_copies, "_TIME_PER_SEARCH", 0)
     torch.manual_seed(0)
     model, own = nn.Sequential(nn.Linear(6, 5), nn.Tanh(), nn.Linear(5, 1)), SimpleNamespace()
     optimizer = torch.optim.SGD(model.parameters(), 0.1, 0.9)
-    lost = LostCopies(Matrices(model), lambda: reached_from({"own": own}, []), lambda: carried(own), ReplicaGroup(1))
+    lost = LostCopies(
+        model, Matrices(model), lambda: reached_from({"own": own}, []), lambda: carried(own), ReplicaGroup(1)
+    )
     own.target = before and before(model)
-    lost.note_beginning(reached_from({"own": own}, []), lambda _: is_meant)
+    lost.note_beginning(reached_from({"own": own}, []), [own.target] * is_declared)
     # As the run does, so that no other copy gets its memory.
     own.first = [own.target]
     for step in range(1, 101):
@@ -121,39 +123,41 @@ def test_an_earlier_copy_of_weights_that_only_decay_is_no_average(lag):
 def test_a_rank_reads_its_state_when_another_has_found_an_average():
     carried, group = mock.Mock(return_value=[]), mock.Mock(any=lambda _: True)
 
-    LostCopies(Matrices(nn.Linear(2, 2)), list, carried, group).look()
+    LostCopies(model := nn.Linear(2, 2), Matrices(model), list, carried, group).look()
 
     carried.assert_called_once()
-
-
-def copy_every(steps, make):
-    return lambda own, model, step: step % steps or setattr(own, "target", make(model))
 
 
 def weights_of(model):
     return copy.deepcopy(model.state_dict())
 
 
-@pytest.mark.parametrize("make", [copy.deepcopy, weights_of])
-@pytest.mark.parametrize(
-    ("steps", "is_there_before", "is_meant", "outcome"),
-    [
-        (12, True, True, "ends"),
-        (12, False, True, "warns"),
-        (12, True, False, "warns"),
-        (1, True, True, ""),
-        (999, True, True, ""),
-    ],
-    ids=["a target network", "first made in the loop", "left by another stage", "for one step", "never replaced"],
-)
-def test_a_copy_that_is_assigned_anew_and_kept(make, steps, is_there_before, is_meant, outcome, monkeypatch):
-    monkeypatch.setattr(read_monitor, "current", mock.Mock())
+KEPT = {
+    "a target network": ("ends", copy.deepcopy, {"is_called": True}),
+    "a module of the state": ("ends", copy.deepcopy, {"is_declared": True}),
+    "a dict of the state": ("ends", weights_of, {"is_declared": True}),
+    "left by an evaluation": ("warns", copy.deepcopy, {}),
+    "loaded first, and then left by a save": ("warns", weights_of, {}),
+    "first made in the loop": ("warns", copy.deepcopy, {"before": None}),
+    "for one step": ("", copy.deepcopy, {"every": 1, "is_called": True}),
+    "never replaced": ("", copy.deepcopy, {"every": 999, "is_called": True}),
+}
 
-    problem = problem_of(
-        copy_every(steps, make), monkeypatch, before=make if is_there_before else None, is_meant=is_meant
-    )
 
-    assert ("another copy of the weights to `own.target`" in problem) == (outcome == "ends")
-    assert any("lacks `own.target`" in call.args[0] for call in read_monitor.current().note.call_args_list) == (
-        outcome == "warns"
-    )
+@pytest.mark.parametrize("kind", KEPT)
+def test_a_copy_that_is_assigned_anew_and_kept(kind, monkeypatch):
+    outcome, make, options = KEPT[kind]
+    options = {"before": make} | options
+    every, is_called = options.pop("every", 12), options.pop("is_called", False)
+    monkeypatch.setattr(read_monitor, "current", current := mock.Mock())
+
+    def after_step(own, model, step):
+        if is_called:
+            own.target[0](torch.ones(6))
+        if step % every == 0:
+            own.target = make(model)
+
+    problem = problem_of(after_step, monkeypatch, **options)
+
+    warns = any("lacks `own.target`" in call.args[0] for call in current().note.call_args_list)
+    assert ("another copy of the weights to `own.target`" in problem, warns) == (outcome == "ends", outcome == "warns")
