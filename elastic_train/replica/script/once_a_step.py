@@ -21,8 +21,8 @@ from elastic_train.tensors.samples import is_count, sample, some_numbers, spread
 
 _FIRST_STEPS = 4
 """They show what a script does. In the very first an EMA may equal its model, and the next may have a rate of 0."""
-_SEARCH_STEPS = 16
-"""How often a state without averages is searched for new ones."""
+_EARLY_STEPS, _LATER_EVERY = 128, 17
+"""With accumulation averages are watched in each of so many steps, and then in some. A prime meets any other period."""
 _SMALL_BYTES = 1 << 26
 _REMEDY = "do that under `if run.step(loss):`"
 
@@ -80,7 +80,9 @@ class OnceAStep:
     def watch(self, step: int) -> None:
         """Call it when ``run.step`` returns false."""
         # With accumulation most batches end no step, and a look waits for the device.
-        is_due = step != self._watched_step and (self._has_averages or step % _SEARCH_STEPS == 0)
+        is_due = step != self._watched_step and (
+            step % _LATER_EVERY == 0 or (self._has_averages and step <= _EARLY_STEPS)
+        )
         averages = None
         if self._parts.passes == 1 or step <= _FIRST_STEPS or is_due:
             averages, self._watched_step = self._watch_averages(), step

@@ -438,20 +438,22 @@ def test_so_is_a_call_that_an_average_only_counts(monkeypatch, small_bytes):
     assert not guard.problem
 
 
-@pytest.mark.parametrize("passes", [1, 2], ids=["large", "accumulated"])
-def test_a_rare_update_that_cannot_be_taken_back_ends_the_run(monkeypatch, passes):
+@pytest.mark.parametrize(
+    ("passes", "first", "last"), [(1, 10, 10), (2, 10, 10), (2, 200, 340)], ids=["large", "accumulated", "late"]
+)
+def test_a_rare_update_that_cannot_be_taken_back_ends_the_run(monkeypatch, passes, first, last):
     monkeypatch.setattr(once_a_step, "_SMALL_BYTES", 0)
     model = nn.Linear(3, 2)
     state = {"average": torch.zeros_like(model.weight)}
     guard = guard_of(Replica(model, torch.optim.SGD(model.parameters()), passes, state), state)
 
-    for step in range(1, 11):
+    for step in range(1, last + 1):
         assert not guard.problem
         guard.watch(step)
-        state["average"] += step == 10
+        state["average"] += step >= first and step % 10 == 0
         guard.settle(step)
 
-    assert "changed state['average'] after a batch that did not end step 10" in guard.problem
+    assert f"changed state['average'] after a batch that did not end step {last}" in guard.problem
 
 
 @pytest.mark.parametrize("is_overlapped", [False, True], ids=["short of memory", "overlapped"])
