@@ -236,11 +236,28 @@ MAKES_ITS_AVERAGE_IN_THE_LOOP = """
 """
 
 
+KEEPS_THE_BEST = """
+    import copy, torch, elastic_train
+    model, best = torch.nn.Linear(4, 4), None
+    with elastic_train.join(model, torch.optim.SGD(model.parameters(), 0.1)) as run:
+        for batch in run.batches(torch.randn(50, 4), 2):
+            (loss := model(batch).sin().sum()).backward()
+            if run.step(loss) and run.step_number % 10 == 0:
+                also_saved = copy.deepcopy(model.state_dict())
+                best = copy.deepcopy(also_saved)
+    model.load_state_dict(best)
+"""
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "message"),
-    [(TRAINS_A_CRITIC, "with another optimizer (SGD)"), (MAKES_ITS_AVERAGE_IN_THE_LOOP, "in `average.module.weight`")],
-    ids=["an optimizer", "an average"],
+    [
+        (TRAINS_A_CRITIC, "with another optimizer (SGD)"),
+        (MAKES_ITS_AVERAGE_IN_THE_LOOP, "in `average`"),
+        (KEEPS_THE_BEST, "in `best`"),
+    ],
+    ids=["an optimizer", "an average", "the best weights"],
 )
 def test_what_join_cannot_keep_equal_ends_the_run_with_a_checkpoint(launch, tmp_path, source, message):
     (script := tmp_path / "train.py").write_text(textwrap.dedent(source))
@@ -260,7 +277,8 @@ REPLACES_ITS_TARGET = """
             (loss := (model(batch) - target(batch)).sin().sum()).backward()
             if run.step(loss) and run.step_number % 12 == 0:
                 if sys.argv[1:]:
-                    target.load_state_dict(model.state_dict())
+                    left_over = copy.deepcopy(model.state_dict())
+                    target.load_state_dict(left_over)
                 else:
                     target = copy.deepcopy(model)
 """
@@ -271,7 +289,7 @@ def test_a_run_that_has_ended_for_a_replaced_copy_is_resumed_once_that_changes_i
     (script := tmp_path / "train.py").write_text(textwrap.dedent(REPLACES_ITS_TARGET))
     run = launch(str(script), *as_flags({"training.steps": 100_000, "orchestrator.replicas": 2}))
     assert run.wait(END_S) == 2, run.tail()
-    assert "another copy of the weights to `target`" in run.tail()
+    assert "weight-shaped tensors in `target`" in run.tail()
     flags = as_flags({"resume": run.run_dir, "training.steps": named(run, "checkpoint_saved")[-1]["inner_step"] + 20})
 
     with_more = launch(str(script), *flags, arguments=("more",), name="with_more")

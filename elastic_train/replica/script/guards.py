@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import Any
 
 from torch import nn
@@ -44,12 +44,12 @@ class Guards:
         reshard(model)
         matrices, in_state = Matrices(parts.model), self._in_state()
         objects = reached_from(self._variables(), [*self._known, *in_state])
-        self.copies = WeightCopies(objects, matrices, [*model.parameters(), *self._carried()], group)
+        self.copies = WeightCopies(objects, matrices, [*self._trained(), *self._carried()], group)
         own.add_copies(self.copies)
         self.once_a_step = OnceAStep(parts, own, self.copies, matrices, group)
         self.other_optimizers = OtherOptimizers()
-        self._lost = LostCopies(model, matrices, self._not_carried, self._carried, group)
-        self._lost.note_beginning(reached_from(self._variables(), self._known), in_state)
+        self._lost = LostCopies(matrices, self._not_carried, self._trained, self._carried, group)
+        self._lost.note_beginning(reached_from(self._variables(), self._known))
 
     def after_step(self, *, is_alone: bool) -> str:
         """Return why the run cannot go on; empty if it can. A script that is alone has no peers and no restarts."""
@@ -61,7 +61,6 @@ class Guards:
 
     def end(self) -> None:
         """Let go of the script's objects."""
-        self._lost.stop_watching_calls()
         self.copies.release()
 
     def _variables(self) -> dict[str, Any]:
@@ -71,9 +70,12 @@ class Guards:
     def _in_state(self) -> list[Any]:
         return [each.value for each in reached_from({"state": self._entries}, [*self._known, self._model])]
 
-    def _not_carried(self) -> list[Found]:
-        return reached_from(self._variables(), [*self._known, *self._in_state(), *self.copies.present()])
+    def _not_carried(self, without: Container[str]) -> list[Found]:
+        return reached_from(self._variables(), [*self._known, *self._in_state(), *self.copies.present()], without)
+
+    def _trained(self) -> list[Any]:
+        # FSDP may show other parameters, which it has gathered.
+        return [*self._model.parameters(), *self._model.buffers(), *self._parts.live_objects().values()]
 
     def _carried(self) -> list[Any]:
-        entries = self._own.entries().values()
-        return [*self._parts.live_objects().values(), *(each for entry in entries for each in entry.numbers)]
+        return [each for entry in self._own.entries().values() for each in entry.numbers]

@@ -1,4 +1,4 @@
-"""Tells which of a script's tensors and arrays look like its trained weights, and which are averages of them."""
+"""Tells which of a script's tensors and arrays look like its trained weights, and which follow them."""
 
 from __future__ import annotations
 
@@ -15,6 +15,8 @@ from elastic_train.tensors.samples import is_plain_float, sample
 _LEAST_NUMBERS = 4
 _ROUNDINGS, _CLEAR = 2, 8
 """An update may err by so many roundings, and says nothing unless it is so many times larger than that."""
+_MANY_NUMBERS, _NEAR, _NEAR_WITH_FEW = 16, 0.9, 0.99
+"""Cosines that unrelated numbers hardly reach."""
 
 
 class Matrices:
@@ -37,6 +39,13 @@ class Matrices:
     def samples(self, shape: tuple[int, ...]) -> list[torch.Tensor]:
         """Return a sample of each that has this shape."""
         return [sample(*parts) for parts in self._by_shape[shape]]
+
+
+def is_near(numbers: torch.Tensor, weights: Iterable[torch.Tensor]) -> bool:
+    """Return whether a sample points where one of the ``weights`` does, as a recent copy, an average or a sum does."""
+    own, alike = numbers.double(), [each.double() for each in weights if each.shape == numbers.shape]
+    least = _NEAR if len(own) >= _MANY_NUMBERS else _NEAR_WITH_FEW
+    return len(own) > 1 and any(own.dot(each) > least * own.norm() * each.norm() for each in alike)
 
 
 def is_averaged(before: torch.Tensor, after: torch.Tensor, weights: Iterable[torch.Tensor]) -> bool:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import inspect
 import operator
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import reduce
 from itertools import islice
-from types import FunctionType, MethodType, ModuleType
+from types import FrameType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -32,6 +32,16 @@ class Found(NamedTuple):
     owner: Any = None
     """The object of which it is an attribute; None for a variable, and for an entry of a list or dict."""
     attribute: str = ""
+    outer: Found | None = None
+    """The object through which it was found; None for a variable."""
+
+    @property
+    def is_entry(self) -> bool:
+        return self.outer is not None and _is_container(self.outer.value)
+
+    def way(self) -> list[Found]:
+        """Return the objects from a variable to this one."""
+        return [*self.outer.way(), self] if self.outer else [self]
 
 
 class TensorPlace(NamedTuple):
@@ -49,40 +59,47 @@ class TensorPlace(NamedTuple):
         return None
 
 
-def reached_from(variables: Mapping[str, Any], known: Iterable[Any]) -> list[Found]:
+def reached_from(variables: Mapping[str, Any], known: Iterable[Any], without: Container[str] = ()) -> list[Found]:
     """Return the objects that they lead to, the nearest first.
 
     Args:
         known: objects to leave out, with all that is reached only through them.
+        without: paths not to follow.
     """
     seen = set(map(id, known))
     found: list[Found] = []
     unseen = deque((Found(name, value), _DEPTH) for name, value in sorted(variables.items()))
     while unseen and len(found) < _MOST_OBJECTS:
         each, depth = unseen.popleft()
-        if id(each.value) not in seen and _is_of_interest(each.value):
+        if id(each.value) not in seen and each.path not in without and _is_of_interest(each.value):
             seen.add(id(each.value))
             found.append(each)
             with suppress(Exception):
-                unseen += ((inner, depth - 1) for inner in (_inside(each) if depth else ()))
+                unseen += ((inner._replace(outer=each), depth - 1) for inner in (_inside(each) if depth else ()))
     return found
 
 
-def script_variables() -> dict[str, Any]:
-    """Return those of the script's functions that have called this one, and of their files."""
-    variables: dict[str, Any] = {}
-    frame = inspect.currentframe()
+def script_frames() -> list[FrameType]:
+    """Return those of the script's functions that have called this one, the innermost first."""
+    frames, frame = [], inspect.currentframe()
     while frame is not None:
-        module, function = str(frame.f_globals.get("__name__")), frame.f_code.co_name
-        if not module.startswith(_OWN_PACKAGE):
-            own = frame.f_locals
-            for name, value in [*own.items(), *frame.f_globals.items()]:
-                if variables.setdefault(name, value) is not value:
-                    variables.setdefault(f"{function}().{name}", value)
-            # Before Python 3.13 the frame keeps this copy, and with it a batch's activations.
-            if type(own) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED:
-                own.clear()
-        frame = None if (module, function) == ("__main__", "<module>") else frame.f_back
+        module = str(frame.f_globals.get("__name__"))
+        frames += [] if module.startswith(_OWN_PACKAGE) else [frame]
+        frame = None if (module, frame.f_code.co_name) == ("__main__", "<module>") else frame.f_back
+    return frames
+
+
+def script_variables() -> dict[str, Any]:
+    """Return those of the ``script_frames`` and of their files."""
+    variables: dict[str, Any] = {}
+    for frame in script_frames():
+        own = frame.f_locals
+        for name, value in [*own.items(), *frame.f_globals.items()]:
+            if variables.setdefault(name, value) is not value:
+                variables.setdefault(f"{frame.f_code.co_name}().{name}", value)
+        # Before Python 3.13 the frame keeps this copy, and with it a batch's activations.
+        if type(own) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED:
+            own.clear()
     return {name: value for name, value in variables.items() if not name.startswith("__")}
 
 
@@ -110,13 +127,13 @@ def _is_of_interest(value: Any) -> bool:
     """Only the type is asked, since a lazy proxy would load its object for any other question."""
     kind = type(value)
     if kind in (FunctionType, MethodType):
-        return kind is MethodType or (bool(value.__closure__) and not _is_own(value.__module__))
+        return kind is MethodType or (bool(value.__closure__) and not is_own_module(value.__module__))
     is_proxy = any("__class__" in vars(each) for each in kind.__mro__[:-1])
     has_content = _is_container(value) or kind is np.ndarray or bool(kind.__dictoffset__)
-    return has_content and not (is_proxy or issubclass(kind, type | ModuleType) or _is_own(kind.__module__))
+    return has_content and not (is_proxy or issubclass(kind, type | ModuleType) or is_own_module(kind.__module__))
 
 
-def _is_own(module: object) -> bool:
+def is_own_module(module: object) -> bool:
     return str(module).startswith(_OWN_PACKAGE) and module != _OWN_TRAINER
 
 
@@ -172,15 +189,15 @@ def _subscript(key: Any) -> str:
 
 
 def _is_container(value: Any) -> bool:
-    return issubclass(type(value), dict | list | tuple)
+    return issubclass(type(value), dict | list | tuple | deque)
 
 
 def _entries_of(container: Any, most: int) -> list[tuple[Any, Any]]:
     """Return the first keys and values. It runs no code of a subclass, and no other thread can come between."""
     if issubclass(type(container), dict):
         return list(islice(dict.items(container), most))
-    values = list.__iter__(container) if issubclass(type(container), list) else tuple.__iter__(container)
-    return list(enumerate(islice(values, most)))
+    kind: Any = next(each for each in (list, tuple, deque) if issubclass(type(container), each))
+    return list(enumerate(islice(kind.__iter__(container), most)))
 
 
 def attributes_of(value: Any) -> dict[str, Any]:
