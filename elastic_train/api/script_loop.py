@@ -436,7 +436,7 @@ class ScriptLoop:
         if not self._has_stepped:
             return
         self._parts.after_step()
-        of_guards = self._guards.after_step(is_alone=self._trainer is None)
+        of_guards = self._guards.after_step(is_alone=self._trainer is None, is_last=self.step_number == self.steps)
         if problem := self._state.find_problem() or self._parts.problem or of_guards:
             if self._trainer is None:
                 raise ConfigError(problem)
@@ -480,7 +480,7 @@ class ScriptLoop:
                 # The samples of a later stage have the same names.
                 read_monitor.current().skipped = frozenset()
             self._parts.end()
-        self._guards.end()
+        self._guards.copies.release()
         if self._alone is not None and self._evaluate is not None:
             run_evaluation(self._model, self._evaluate)
         # A later stage may begin with new layers, which must be the same in all replicas and after each restart.

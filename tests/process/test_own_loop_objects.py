@@ -268,6 +268,54 @@ def test_what_join_cannot_keep_equal_ends_the_run_with_a_checkpoint(launch, tmp_
     assert named(run, "checkpoint_saved")
 
 
+KEEPS_THE_BEST_IN_ITS_STATE = """
+    import copy, math, sys, torch, elastic_train
+    model = torch.nn.Linear(2, 1, bias=False, dtype=torch.float64)
+    torch.nn.init.zeros_(model.weight)
+    best = {"weights": None, "loss": math.inf}
+    with elastic_train.join(model, torch.optim.SGD(model.parameters(), 1.0), state={"best": best}) as run:
+        for _ in run.batches(range(50), 2):
+            (loss := -model.weight.sum()).backward()
+            if run.step(loss) and (held_out := abs(model.weight[0, 0].item() - 3)) < best["loss"]:
+                best.update(weights=copy.deepcopy(model.state_dict()), loss=held_out)
+    model.load_state_dict(best["weights"])
+    print(model.weight[0, 0].item())
+"""
+
+
+@pytest.mark.slow
+def test_the_best_weights_in_the_state_outlast_a_kill_and_a_resume(launch, tmp_path):
+    (script := tmp_path / "train.py").write_text(textwrap.dedent(KEEPS_THE_BEST_IN_ITS_STATE))
+    layout = {"training.steps": 100_000, "orchestrator.replicas": 2}
+    _, resumed = through_a_kill_and_a_resume(launch, str(script), layout, step_s=0.02, further_steps=1)
+
+    assert [event["text"] for event in named(resumed, "script_printed")] == ["3.0"]
+
+
+GATHERS_SNAPSHOTS = """
+    import torch, elastic_train
+    from torch.distributed.checkpoint.state_dict import StateDictOptions, get_model_state_dict
+    torch.distributed.init_process_group("gloo")
+    model, snapshots = torch.distributed.fsdp.fully_shard(torch.nn.Linear(4, 5)), []
+    on_first_rank = StateDictOptions(full_state_dict=True, cpu_offload=True)
+    with elastic_train.join(model, torch.optim.SGD(model.parameters(), 0.001)) as run:
+        for batch in run.batches(torch.randn(50, 4), 2):
+            (loss := model(batch).sin().sum()).backward()
+            if run.step(loss) and run.step_number == 3:
+                snapshots.append(get_model_state_dict(model, options=on_first_rank))
+"""
+
+
+@pytest.mark.slow
+def test_a_gathered_copy_on_one_rank_ends_the_run(launch, tmp_path):
+    (script := tmp_path / "train.py").write_text(textwrap.dedent(GATHERS_SNAPSHOTS))
+    layout = {"training.steps": 100_000, "orchestrator.replicas": 1, "orchestrator.procs_per_replica": 2}
+    run = launch(str(script), *as_flags(layout))
+
+    assert run.wait(END_S) == 2, run.tail()
+    assert "in `snapshots`" in run.tail()
+
+
 REPLACES_ITS_TARGET = """
     import copy, sys, torch, elastic_train
     model = torch.nn.Linear(4, 4)
@@ -289,7 +337,7 @@ def test_a_run_that_has_ended_for_a_replaced_copy_is_resumed_once_that_changes_i
     (script := tmp_path / "train.py").write_text(textwrap.dedent(REPLACES_ITS_TARGET))
     run = launch(str(script), *as_flags({"training.steps": 100_000, "orchestrator.replicas": 2}))
     assert run.wait(END_S) == 2, run.tail()
-    assert "weight-shaped tensors in `target`" in run.tail()
+    assert "like the weights in `target`" in run.tail()
     flags = as_flags({"resume": run.run_dir, "training.steps": named(run, "checkpoint_saved")[-1]["inner_step"] + 20})
 
     with_more = launch(str(script), *flags, arguments=("more",), name="with_more")

@@ -23,6 +23,7 @@
 - ``weight_copies``: the EMAs and other copies of its weights that it has left out of its state
 - ``lost_copies``: notices such copies that cannot be carried
 - ``liveness``: tells whether it may still read a variable
+- ``source_walk``: follows a name through its source for that
 - ``matrices``: tells which of its tensors look like the weights, and which follow them
 - ``state``: its other state, as tensors
 - ``state_encoding``: turns its values into JSON, and loads into them

@@ -51,17 +51,13 @@ class Guards:
         self._lost = LostCopies(matrices, self._not_carried, self._trained, self._carried, group)
         self._lost.note_beginning(reached_from(self._variables(), self._known))
 
-    def after_step(self, *, is_alone: bool) -> str:
+    def after_step(self, *, is_alone: bool, is_last: bool) -> str:
         """Return why the run cannot go on; empty if it can. A script that is alone has no peers and no restarts."""
         self.copies.look()
         if is_alone:
             return self.once_a_step.problem
-        self._lost.look()
+        self._lost.look(is_last=is_last)
         return self.once_a_step.problem or self.other_optimizers.problem or self._lost.problem
-
-    def end(self) -> None:
-        """Let go of the script's objects."""
-        self.copies.release()
 
     def _variables(self) -> dict[str, Any]:
         hooks = [[*each._optimizer_step_post_hooks.values()] for each in self._parts.optimizers]

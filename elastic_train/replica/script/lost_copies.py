@@ -7,6 +7,7 @@ in their variables. So only those count that the script may still read, in a lat
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Iterator
+from contextlib import contextmanager, nullcontext
 from functools import cache
 from itertools import islice
 from typing import NamedTuple
@@ -44,10 +45,10 @@ class _Name(NamedTuple):
 
     def is_live(self) -> bool:
         found = self.found
-        if found.owner is not None:
-            return is_attribute_live(found.attribute, type(found.owner), self.key)
+        if found.outer and found.owner is not None:
+            return is_attribute_live(found.attribute, self.key, found.outer.path.rpartition(".")[2], type(found.owner))
         function, _, name = found.path.rpartition("().")
-        return is_variable_live(name, function, self.key, is_in_closure=found.outer is not None)
+        return is_variable_live(name, self.key, function, is_in_closure=found.outer is not None)
 
 
 class LostCopies:
@@ -71,6 +72,8 @@ class LostCopies:
         self._group = group
         self._first_objects: set[int] = set()
         self._first_memory: set[int] = set()
+        self._first_numbers: dict[str, torch.Tensor] = {}
+        """By path. A script may move a reference model to the host and back."""
         self._is_live: dict[str, bool] = {}
         self._numbers: dict[str, torch.Tensor] = {}
         """By path: the samples of the last search."""
@@ -84,43 +87,56 @@ class LostCopies:
         for found, places in self._with_places(objects):
             self._first_objects.add(id(found.value))
             self._first_memory.update(memory_of(place.value) for place in places)
+            self._first_numbers |= {place.path: self._matrices.sample_of(place.value) for place in spread(places)}
+        self._numbers = self._first_numbers
         self._next_at = runtime.monotonic() - _TIME_PER_SEARCH * _FREE_S
 
-    def look(self) -> None:
+    def look(self, *, is_last: bool = False) -> None:
         """All ranks call it after the script's lines that follow a step."""
-        began = runtime.monotonic()
-        is_due = began >= self._next_at
-        suspects = self._search() if is_due else []
-        took_s = runtime.monotonic() - began
+        suspects = self._search() if is_last or runtime.monotonic() >= self._next_at else []
         # A `state_dict` may run collectives.
         if self._group.any(bool(suspects)):
-            began, carried = runtime.monotonic(), list(filter(is_plain_float, self._carried()))
-            if lost := [name.path for name, value in suspects if not _is_among(value, carried)]:
-                self.problem = f"the script's loop keeps weight-shaped tensors in `{min(lost)}`, {_REMEDY}"
-            took_s += runtime.monotonic() - began
-        self._next_at += _TIME_PER_SEARCH * took_s if is_due else 0.0
+            with self._timed() if suspects else nullcontext():
+                carried = list(filter(is_plain_float, self._carried()))
+                if lost := [name.path for name, value in suspects if not _is_among(value, carried)]:
+                    self.problem = f"the script's loop keeps tensors like the weights in `{min(lost)}`, {_REMEDY}"
 
     def _search(self) -> list[tuple[_Name, Numbers]]:
-        """Return the live matrices that follow the weights or change like them, unless the script began with them."""
-        weights, before, suspects = cache(self._matrices.samples), self._numbers, []
-        self._numbers = {}
-        dead = {path for path, is_live in self._is_live.items() if not is_live}
-        for found, place, is_of_several in islice(self._matrices_in(self._objects(dead)), _MOST_TENSORS):
-            name = self._name_of(found, place)
-            if name.path in dead:
-                continue
-            numbers = self._numbers[place.path] = sample(place.value)
-            has_changed = place.path in before and not torch.equal(numbers, before[place.path])
-            is_new = has_changed or memory_of(place.value) not in self._first_memory
-            if (has_changed and is_of_several) or (is_new and is_near(numbers, weights(place.value.shape))):
+        """Return the live ones of ``_suspects``."""
+        while True:
+            with self._timed():
+                suspects, numbers = self._suspects()
+            # Untimed, as each name is looked up only once.
+            for name, _ in suspects:
                 if name.path not in self._is_live:
                     self._is_live[name.path] = name.is_live()
-                if not self._is_live[name.path]:
-                    # The same object may have another name.
-                    self._numbers = before
-                    return self._search()
+            # Otherwise the object of a dead name may have another, by which it is found now.
+            if all(self._is_live[name.path] for name, _ in suspects):
+                self._numbers = numbers
+                return suspects
+
+    def _suspects(self) -> tuple[list[tuple[_Name, Numbers]], dict[str, torch.Tensor]]:
+        """Return the new matrices that are near the weights or change like them, and the samples of all by path."""
+        weights, suspects, samples = cache(self._matrices.samples), [], {}
+        dead = {path for path, is_live in self._is_live.items() if not is_live}
+        for found, place, is_of_several in islice(self._matrices_in(self._objects(dead)), _MOST_TENSORS):
+            name, path = self._name_of(found, place), place.path
+            numbers = samples[path] = self._matrices.sample_of(place.value)
+            has_changed = path in self._numbers and not torch.equal(numbers, self._numbers[path])
+            if path in self._first_numbers:
+                is_new = not torch.equal(numbers, self._first_numbers[path])
+            else:
+                is_new = has_changed or memory_of(place.value) not in self._first_memory
+            is_suspect = (has_changed and is_of_several) or (is_new and is_near(numbers, weights(place.value.shape)))
+            if is_suspect and name.path not in dead:
                 suspects.append((name, place.value))
-        return suspects
+        return suspects, samples
+
+    @contextmanager
+    def _timed(self) -> Iterator[None]:
+        began = runtime.monotonic()
+        yield
+        self._next_at += _TIME_PER_SEARCH * (runtime.monotonic() - began)
 
     def _name_of(self, found: Found, place: TensorPlace) -> _Name:
         """Return the first on the way to a tensor that has another object than before the loop, or else the last."""

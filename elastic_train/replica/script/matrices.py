@@ -8,9 +8,9 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch.distributed.tensor import DTensor
+from torch.distributed.tensor import DTensor, Shard
 
-from elastic_train.tensors.samples import is_plain_float, sample
+from elastic_train.tensors.samples import Numbers, is_plain_float, sample
 
 _LEAST_NUMBERS = 4
 _ROUNDINGS, _CLEAR = 2, 8
@@ -35,6 +35,18 @@ class Matrices:
     def fit(self, value: Any) -> bool:
         """Return whether the value has the shape of one."""
         return is_plain_float(value) and value.shape in self._by_shape
+
+    def sample_of(self, value: Numbers) -> torch.Tensor:
+        """Return one of a value that fits, from the places of ``samples``: of a gathered copy only this rank's part."""
+        like = self._by_shape[value.shape][0][0]
+        if isinstance(like, DTensor) and not isinstance(value, DTensor):
+            mesh = like.device_mesh
+            for axis, placement in enumerate(like.placements):
+                if isinstance(placement, Shard):
+                    rows = -(-value.shape[placement.dim] // mesh.size(axis))
+                    first = rows * mesh.get_local_rank(axis)
+                    value = value[(slice(None),) * placement.dim + (slice(first, first + rows),)]
+        return sample(value)
 
     def samples(self, shape: tuple[int, ...]) -> list[torch.Tensor]:
         """Return a sample of each that has this shape."""

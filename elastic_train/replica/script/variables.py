@@ -21,6 +21,8 @@ _MOST_ENTRIES = 64
 """A longer list or dict is data."""
 _MOST_PLACES, _DEPTH_OF_PLACES = 10_000, 3
 _OWN_PACKAGE, _OWN_TRAINER = "elastic_train.", "elastic_train.api.trainer"
+_OF_THREADS = ("threading", "queue", "concurrent")
+"""What their objects hold is on its way, as to a file."""
 
 
 class Found(NamedTuple):
@@ -79,12 +81,12 @@ def reached_from(variables: Mapping[str, Any], known: Iterable[Any], without: Co
     return found
 
 
-def script_frames() -> list[FrameType]:
+def script_frames(*, with_trainer: bool = False) -> list[FrameType]:
     """Return those of the script's functions that have called this one, the innermost first."""
     frames, frame = [], inspect.currentframe()
     while frame is not None:
         module = str(frame.f_globals.get("__name__"))
-        frames += [] if module.startswith(_OWN_PACKAGE) else [frame]
+        frames += [] if is_own_module(module) or (module == _OWN_TRAINER and not with_trainer) else [frame]
         frame = None if (module, frame.f_code.co_name) == ("__main__", "<module>") else frame.f_back
     return frames
 
@@ -93,14 +95,18 @@ def script_variables() -> dict[str, Any]:
     """Return those of the ``script_frames`` and of their files."""
     variables: dict[str, Any] = {}
     for frame in script_frames():
-        own = frame.f_locals
-        for name, value in [*own.items(), *frame.f_globals.items()]:
+        for name, value in [*locals_of(frame).items(), *frame.f_globals.items()]:
             if variables.setdefault(name, value) is not value:
                 variables.setdefault(f"{frame.f_code.co_name}().{name}", value)
-        # Before Python 3.13 the frame keeps this copy, and with it a batch's activations.
-        if type(own) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED:
-            own.clear()
     return {name: value for name, value in variables.items() if not name.startswith("__")}
+
+
+def locals_of(frame: FrameType) -> dict[str, Any]:
+    variables = dict(own := frame.f_locals)
+    # Before Python 3.13 the frame keeps its copy, and with it a batch's activations.
+    if type(own) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED:
+        own.clear()
+    return variables
 
 
 def places_in(found: Found) -> list[TensorPlace]:
@@ -130,7 +136,10 @@ def _is_of_interest(value: Any) -> bool:
         return kind is MethodType or (bool(value.__closure__) and not is_own_module(value.__module__))
     is_proxy = any("__class__" in vars(each) for each in kind.__mro__[:-1])
     has_content = _is_container(value) or kind is np.ndarray or bool(kind.__dictoffset__)
-    return has_content and not (is_proxy or issubclass(kind, type | ModuleType) or is_own_module(kind.__module__))
+    is_busy = str(kind.__module__).partition(".")[0] in _OF_THREADS
+    return has_content and not (
+        is_proxy or is_busy or issubclass(kind, type | ModuleType) or is_own_module(kind.__module__)
+    )
 
 
 def is_own_module(module: object) -> bool:

@@ -70,13 +70,9 @@ class WeightCopies:
         return {name: value for copy in self._copies.values() for name, value in copy.objects.items()}
 
     def present(self) -> list[Any]:
-        """Return the script's objects for which they stand by now. A list or dict may get other copies unseen."""
-        travelling = self.travelling()
-        return [
-            value.present() if isinstance(value, _Attribute) else value
-            for name, value in self.objects.items()
-            if name in travelling or isinstance(value, nn.Module | _Attribute)
-        ]
+        """Return the script's objects for which the ``travelling`` ones stand by now."""
+        objects = map(self.objects.get, self.travelling())
+        return [each.present() if isinstance(each, _Attribute) else each for each in objects]
 
     def travelling(self) -> list[str]:
         """Return the names of the ``objects`` that a peer or a checkpoint must get."""

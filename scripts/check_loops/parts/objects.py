@@ -111,6 +111,16 @@ STATE = Group(
             """,
         ),
         Part(
+            "kept_and_left_over_weights",
+            built="kept = held['kept'] = state['kept'] = {'weights': None}",
+            after_step="""
+                if step % 3 == 0:
+                    left_over = {name: whole(each).clone() for name, each in model.named_parameters()}
+                if step % 3 == 0 and step % 4 == 0:
+                    kept["weights"] = copy.deepcopy(left_over)
+            """,
+        ),
+        Part(
             "arrays_and_views",
             built="""
                 visits, sums = held["arrays"] = np.zeros(7, dtype=np.int32), torch.zeros(2, 3, 8)

@@ -1,6 +1,10 @@
 """Copies that a run cannot carry are noticed if the script may still read them, and nothing else is."""
 
+import itertools
+import runpy
+import sys
 import textwrap
+from types import ModuleType, SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -9,14 +13,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
-from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.config import ConfigError
 from elastic_train.replica.script import lost_copies
+from elastic_train.replica.script.guards import Guards
 from elastic_train.replica.script.lost_copies import LostCopies
 from elastic_train.replica.script.matrices import Matrices, is_averaged
-from elastic_train.replica.script.variables import reached_from, script_variables
 
 TOP = """
-import collections, heapq, io, types, torch
+import collections, heapq, queue, types, torch, elastic_train
 from copy import deepcopy
 from torch import nn
 from torch.nn.utils import parameters_to_vector
@@ -30,6 +34,76 @@ def use(*_):
     pass
 torch.manual_seed(0)
 model, x, state = build(), torch.randn(8, 6), {}
+"""
+
+LOOP = """
+{}
+with elastic_train.join(model, torch.optim.SGD(model.parameters(), 0.02, 0.9), state={{"own": state}}, steps=20) as run:
+    for batch in run.batches(torch.randn(160, 6), 8):
+        (loss := (model(batch) - 1).square().mean()).backward()
+        gradients = [each.grad.clone() for each in model.parameters()]
+        run.step(loss)
+        step = run.step_number
+{}
+{}
+"""
+
+TRAINER = """
+import transformers
+class Callback(transformers.TrainerCallback):
+    def on_train_begin(self, *_, **__): self.kept = None
+    def on_step_begin(self, *_, **__): {}
+    def on_step_end(self, *_, **__): {}
+    def on_train_end(self, *_, **__): {}
+class Net(nn.Module):
+    def forward(self, x): return {{"loss": self.inner(x).square().mean()}}
+(net := Net()).inner, callback = model, Callback()
+arguments = transformers.TrainingArguments({!r}, max_steps=3, report_to=[], use_cpu=True, disable_tqdm=True)
+elastic_train.Trainer(net, arguments, train_dataset=[{{"x": x[0]}}] * 40, callbacks=[callback]).train()
+"""
+CALLBACKS = {
+    "the last weights": (True, "pass", "self.kept = weights()", "use(self.kept)"),
+    "the change in a step": (False, "self.kept = weights()", "use(self.kept)", "pass"),
+}
+
+UPDATER = """
+class Updater:
+    net = None
+    def update(self, step):
+        if step % 7:
+            return
+        self.net = deepcopy(model)
+updater = Updater()
+"""
+
+OVERRIDE = """
+class Base:
+    def hook(self): pass
+class Own(Base):
+    net = None
+    def hook(self): super().hook(); use(self.net)
+own = Own()
+"""
+
+FACTORY = """
+def make():
+    kept = None
+    def keep():
+        nonlocal kept
+        kept, old = weights(), kept
+        return old
+    return keep
+keep = make()
+"""
+
+SWAP = """
+class Swap:
+    def __enter__(self): self.backup = weights()
+    def __exit__(self, *_): model.load_state_dict(self.backup)
+    def to(self, device): use(self.backup)
+class Other:
+    def forward(self): use(self.backup)
+swap = Swap()
 """
 
 STOPPER = """
@@ -89,6 +163,37 @@ LOST = {
     "a late teacher": ("kept", "", "if step == 9: kept = deepcopy(model)\nif step >= 9: kept(x)", ""),
     "behind a count": ("kept", "kept = n = 0", "if n % 7 == 0: kept = weights()\nn += 1\nif n % 7 == 0: use(kept)", ""),
     "SWA": ("kept", "kept = None", "kept = kept or AveragedModel(model); kept.update_parameters(model)", ""),
+    "a target in an attribute": (
+        "agent.target",
+        "agent = types.SimpleNamespace(target=deepcopy(model))",
+        "agent.target(x)\n" + SOMETIMES + "agent.target = deepcopy(model)",
+        "",
+    ),
+    "added to a first snapshot": ("kept", "kept = [weights()]", SOMETIMES + "kept.append(weights())", "use(kept)"),
+    "behind a return": ("updater.net", UPDATER, "updater.update(step); use(updater.net)", ""),
+    "read by an override": ("own.net", OVERRIDE, SOMETIMES + "own.net = deepcopy(model)", ""),
+    "in a closure": ("keep().kept", FACTORY, "keep()", ""),
+    "by a name that is computed": (
+        "own.kept",
+        "own = types.SimpleNamespace()",
+        "setattr(own, 'ke' + 'pt', weights())",
+        "",
+    ),
+    "with all attributes": ("own.kept", "own = types.SimpleNamespace()", "own.kept = weights()", "use(vars(own))"),
+    "to go back to": ("kept", "", "try: model(x); kept = weights()\nexcept ValueError: use(kept)", ""),
+    "assigned in a handler": (
+        "kept",
+        "",
+        "if step == 1: kept = weights()\ntry: pass\nexcept OSError: kept = 0\nuse(kept)",
+        "",
+    ),
+    "assigned in one case": ("kept", "", "match step:\n    case 1: kept = weights()\nuse(kept)", ""),
+    "the best by each measure": (
+        "kept['a']",
+        "kept = {}",
+        f"for measure in 'ab':\n    {SOMETIMES}kept[measure] = weights()\nuse(kept)",
+        "",
+    ),
     "an average": ("kept", "kept = None", AVERAGE.replace("TYPE", "float()"), ""),
     "an average lost in rounding": ("kept", "kept = None", AVERAGE.replace("TYPE", "bfloat16()"), ""),
     "a flat sum": ("kept", "kept = 0", "kept += parameters_to_vector(model.parameters()).detach()", ""),
@@ -96,7 +201,7 @@ LOST = {
     "a filter of gradients": (
         "kept",
         "kept = [0] * 4",
-        "kept = [0.9 * old + each.grad for old, each in zip(kept, model.parameters())]",
+        "kept = [0.9 * old + each for old, each in zip(kept, gradients)]",
         "",
     ),
     "on each parameter": (
@@ -141,8 +246,19 @@ NOT_LOST = {
     "the other branch leaves": ("", "if step % 2: old = weights()\nelse: continue\nuse(old)", ""),
     "an inner loop": ("", "for _ in range(2): fast = weights()\nuse(fast)", ""),
     "a backup of an attack": (ATTACK, "attack.save(); attack.restore()", ""),
-    "gradients": ("", "gradients = [each.grad.clone() for each in model.parameters()]; use(gradients)", ""),
+    "gradients": ("", "use(gradients)", ""),
     "the model's own": ("", SOMETIMES + "live = model.state_dict()", "use(live)"),
+    "a save by update": ("saved = {}", SOMETIMES + "saved.update(model=weights()); use(saved)", ""),
+    "a save into a cleared list": ("saved = []", SOMETIMES + "saved.clear(); saved.append(weights()); use(saved)", ""),
+    "a save by a thread": ("waiting = queue.Queue()", SOMETIMES + "waiting.put(weights())", "waiting.get()"),
+    "the other branch raises": ("", "if x is not None: old = weights()\nelse: raise ValueError\nuse(old)", ""),
+    "a swap for an evaluation": (SWAP, "x.to('cpu')\nwith swap: model(x)", ""),
+    "made once, prepared and loaded": (
+        "judged = None",
+        "judged = judged or build(); judged.eval(); judged.load_state_dict(weights()); judged(x)",
+        "",
+    ),
+    "a reference that is moved": ("reference = deepcopy(model)", "reference.double().float()(x)", ""),
     "a reference": ("reference = deepcopy(model)", "reference(x)", "use(reference)"),
     "a teacher loaded late": ("teacher = None", "teacher = teacher or build(); teacher(x)", ""),
     "data of a matrix's shape": ("last = None", "use(last); last = torch.randn(5, 6)", "use(last)"),
@@ -155,49 +271,71 @@ NOT_LOST = {
 }
 
 
-def problem_of(tmp_path, monkeypatch, before, body, after, *, is_in_function):
+@pytest.fixture
+def problem_in(tmp_path, monkeypatch):
+    """Runs a script alone, but with the guards of a launched one."""
+    after_step = Guards.after_step
+    monkeypatch.setattr(Guards, "after_step", lambda self, **given: after_step(self, **given | {"is_alone": False}))
     monkeypatch.setattr(lost_copies, "_TIME_PER_SEARCH", 0)
-    problems = []
 
-    def steps(model, state):
-        def objects(without=()):
-            return reached_from(script_variables(), [state], without)
+    def run(text):
+        (script := tmp_path / "train.py").write_text(text)
+        try:
+            exec(compile(text, script, "exec"), {"__name__": "__main__"})
+        except ConfigError as error:
+            return str(error)
+        return ""
 
-        def carried():
-            return [each for entry in state.values() for each in entry.values()]
+    return run
 
-        optimizer = torch.optim.SGD(model.parameters(), 0.1, 0.9)
-        lost = LostCopies(Matrices(model), objects, model.parameters, carried, ReplicaGroup(1))
-        lost.note_beginning(objects())
-        for step in range(1, 21):
-            optimizer.zero_grad()
-            (model(torch.randn(8, 6)) - 1).square().mean().backward()
-            optimizer.step()
-            yield step
-            lost.look()
-        problems.append(lost.problem)
 
-    # Its frames are to count as the run's, and not as the script's.
-    steps = type(steps)(steps.__code__, globals() | {"__name__": "elastic_train.test"}, closure=steps.__closure__)
-    text = f"{before}\nfor step in steps(model, state):\n{textwrap.indent(body, '    ')}\n{after}\n"
-    text = TOP + (f"def main():\n{textwrap.indent(text, '    ')}main()\n" if is_in_function else text)
-    (script := tmp_path / "train.py").write_text(text)
-    exec(compile(text, script, "exec"), {"__name__": "__main__", "steps": steps})
-    return problems[0]
+def script_of(before, body, after, *, is_in_function=False):
+    text = LOOP.format(before, textwrap.indent(body, " " * 8), after)
+    return TOP + (f"def main():\n{textwrap.indent(text, '    ')}main()\n" if is_in_function else text)
 
 
 @pytest.mark.parametrize("is_in_function", [False, True])
 @pytest.mark.parametrize("kind", LOST)
-def test_a_copy_that_a_later_line_reads_is_named(kind, is_in_function, tmp_path, monkeypatch):
+def test_a_copy_that_a_later_line_reads_is_named(kind, is_in_function, problem_in):
     name, *lines = LOST[kind]
 
-    assert f"{name}`" in problem_of(tmp_path, monkeypatch, *lines, is_in_function=is_in_function)
+    assert f"{name}`" in problem_in(script_of(*lines, is_in_function=is_in_function))
 
 
 @pytest.mark.parametrize("is_in_function", [False, True])
 @pytest.mark.parametrize("kind", NOT_LOST)
-def test_a_script_that_a_restart_does_not_change_goes_on(kind, is_in_function, tmp_path, monkeypatch):
-    assert problem_of(tmp_path, monkeypatch, *NOT_LOST[kind], is_in_function=is_in_function) == ""
+def test_a_script_that_a_restart_does_not_change_goes_on(kind, is_in_function, problem_in):
+    assert problem_in(script_of(*NOT_LOST[kind], is_in_function=is_in_function)) == ""
+
+
+@pytest.mark.parametrize(("reads", "is_lost"), [("def finish(own): print(own.best)", True), ("finish = id", False)])
+def test_another_file_counts_as_it_was_when_the_loop_began(reads, is_lost, problem_in, tmp_path, monkeypatch):
+    (helper := tmp_path / "helper.py").write_text(reads)
+    monkeypatch.setitem(sys.modules, "helper", module := ModuleType("helper"))
+    vars(module).update(runpy.run_path(str(helper)))
+    before = "import helper, pathlib\nown = types.SimpleNamespace()"
+    body = "pathlib.Path(helper.__file__).write_text('')\n" + SOMETIMES + "own.best = weights()"
+
+    assert ("`own.best`" in problem_in(script_of(before, body, "helper.finish(own)"))) == is_lost
+
+
+@pytest.mark.parametrize("kind", CALLBACKS)
+def test_a_callback_of_the_trainer(kind, problem_in, tmp_path):
+    is_lost, *methods = CALLBACKS[kind]
+
+    assert ("`callback.kept`" in problem_in(TOP + TRAINER.format(*methods, str(tmp_path)))) == is_lost
+
+
+@pytest.mark.parametrize(("step_s", "step"), [(1000, 7), (0, 20)], ids=["in time", "at the last step"])
+def test_searches_go_on_beyond_the_first_steps(step_s, step, problem_in, monkeypatch, capsys):
+    calls = itertools.count()
+    monkeypatch.setattr(lost_copies, "_TIME_PER_SEARCH", 200)
+    monkeypatch.setattr(lost_copies, "runtime", SimpleNamespace(monotonic=lambda: next(calls)))
+    body = f"print(step); [clock() for _ in range({step_s})]\n" + SOMETIMES + "kept = weights()"
+    before = f"from {lost_copies.__name__} import runtime\nclock = runtime.monotonic"
+
+    assert "`kept`" in problem_in(script_of(before, body, "use(kept)"))
+    assert capsys.readouterr().out.split()[-1] == str(step)
 
 
 @given(st.integers(0, 1000), st.floats(1e-3, 0.99), st.sampled_from([torch.float32, torch.float64]))
