@@ -17,7 +17,9 @@ from functools import lru_cache
 from types import FrameType
 
 from elastic_train.replica.script.source_walk import Line, Subject, may_be_read
-from elastic_train.replica.script.variables import attributes_of, is_own_module, locals_of, script_frames
+from elastic_train.replica.script.variables import OWN_TRAINER, attributes_of, is_own_module, locals_of, script_frames
+
+_STANDARD_LIBRARY = sysconfig.get_path("stdlib")
 
 
 def is_variable_live(name: str, key: str = "", function: str = "", *, is_in_closure: bool = False) -> bool:
@@ -42,7 +44,15 @@ def is_attribute_live(name: str, key: str, owner: str, kind: type) -> bool:
     """Return it for the object that the script calls ``owner``, as the script's files and its class use the name."""
     subject = Subject(name, key, owner, [each.__name__ for each in kind.__mro__])
     has_name = re.compile(rf"""[."']{re.escape(name)}\b""").search
-    return _is_live(subject, script_frames(with_trainer=True), filter(has_name, map(_source, _files_with(kind))))
+    # A library may have a loop of its own that does not run, as transformers has.
+    frames = [
+        each
+        for each in script_frames(with_trainer=True)
+        if each.f_globals.get("__name__") == OWN_TRAINER
+        or not _is_installed(each.f_code.co_filename)
+        or has_name(_source(each.f_code.co_filename))
+    ]
+    return _is_live(subject, frames, filter(has_name, map(_source, _files_with(kind))))
 
 
 def keep_sources() -> None:
@@ -85,14 +95,17 @@ def _statements(node: ast.AST) -> list[ast.stmt | ast.ExceptHandler]:
 
 def _files_with(owner: type) -> set[str]:
     """Return those of the script's own modules, and of a class."""
-    of_class, standard = {each.__module__ for each in owner.__mro__}, sysconfig.get_path("stdlib")
+    of_class = {each.__module__ for each in owner.__mro__}
     files = {name: str(attributes_of(module).get("__file__", "")) for name, module in list(sys.modules.items())}
     return {
         file
         for name, file in files.items()
-        if file.endswith(".py")
-        and (name in of_class or not (file.startswith(standard) or "-packages" in file or is_own_module(name)))
+        if file.endswith(".py") and (name in of_class or not (_is_installed(file) or is_own_module(name)))
     }
+
+
+def _is_installed(file: str) -> bool:
+    return "-packages" in file or file.startswith(_STANDARD_LIBRARY)
 
 
 @lru_cache(1024)

@@ -7,6 +7,7 @@ import operator
 from collections import deque
 from collections.abc import Container, Iterable, Iterator, Mapping
 from contextlib import suppress
+from dataclasses import fields, is_dataclass
 from functools import reduce
 from itertools import islice
 from types import FrameType, FunctionType, MethodType, ModuleType
@@ -20,7 +21,7 @@ _MOST_OBJECTS, _DEPTH = 20_000, 6
 _MOST_ENTRIES = 64
 """A longer list or dict is data."""
 _MOST_PLACES, _DEPTH_OF_PLACES = 10_000, 3
-_OWN_PACKAGE, _OWN_TRAINER = "elastic_train.", "elastic_train.api.trainer"
+_OWN_PACKAGE, OWN_TRAINER = "elastic_train.", "elastic_train.api.trainer"
 _OF_THREADS = ("threading", "queue", "concurrent")
 """What their objects hold is on its way, as to a file."""
 
@@ -86,7 +87,7 @@ def script_frames(*, with_trainer: bool = False) -> list[FrameType]:
     frames, frame = [], inspect.currentframe()
     while frame is not None:
         module = str(frame.f_globals.get("__name__"))
-        frames += [] if is_own_module(module) or (module == _OWN_TRAINER and not with_trainer) else [frame]
+        frames += [] if is_own_module(module) or (module == OWN_TRAINER and not with_trainer) else [frame]
         frame = None if (module, frame.f_code.co_name) == ("__main__", "<module>") else frame.f_back
     return frames
 
@@ -135,7 +136,7 @@ def _is_of_interest(value: Any) -> bool:
     if kind in (FunctionType, MethodType):
         return kind is MethodType or (bool(value.__closure__) and not is_own_module(value.__module__))
     is_proxy = any("__class__" in vars(each) for each in kind.__mro__[:-1])
-    has_content = _is_container(value) or kind is np.ndarray or bool(kind.__dictoffset__)
+    has_content = _is_container(value) or kind is np.ndarray or bool(kind.__dictoffset__) or is_dataclass(kind)
     is_busy = str(kind.__module__).partition(".")[0] in _OF_THREADS
     return has_content and not (
         is_proxy or is_busy or issubclass(kind, type | ModuleType) or is_own_module(kind.__module__)
@@ -143,7 +144,7 @@ def _is_of_interest(value: Any) -> bool:
 
 
 def is_own_module(module: object) -> bool:
-    return str(module).startswith(_OWN_PACKAGE) and module != _OWN_TRAINER
+    return str(module).startswith(_OWN_PACKAGE) and module != OWN_TRAINER
 
 
 def _inside(outer: Found) -> Iterator[Found]:
@@ -163,6 +164,8 @@ def _inside(outer: Found) -> Iterator[Found]:
             yield from (each for each in _public(path + at, module) if not issubclass(type(each.value), torch.Tensor))
             for name, parameter in list(module._parameters.items()):
                 yield from _public(f"{path}{at}.{name}", parameter)
+    elif not kind.__dictoffset__ and is_dataclass(kind):
+        yield from (Found(f"{path}.{each.name}", getattr(value, each.name)) for each in fields(kind))
     elif not issubclass(kind, torch.Tensor | torch.optim.Optimizer):
         yield from (Found(f"{path}.{name}", each, value, name) for name, each in list(attributes_of(value).items()))
 

@@ -20,7 +20,7 @@ from elastic_train.replica.script.lost_copies import LostCopies
 from elastic_train.replica.script.matrices import Matrices, is_averaged
 
 TOP = """
-import collections, heapq, queue, types, torch, elastic_train
+import collections, dataclasses, heapq, queue, types, torch, elastic_train
 from copy import deepcopy
 from torch import nn
 from torch.nn.utils import parameters_to_vector
@@ -51,7 +51,7 @@ with elastic_train.join(model, torch.optim.SGD(model.parameters(), 0.02, 0.9), s
 TRAINER = """
 import transformers
 class Callback(transformers.TrainerCallback):
-    def on_train_begin(self, *_, **__): self.kept = None
+    def on_train_begin(self, *_, **__): {}
     def on_step_begin(self, *_, **__): {}
     def on_step_end(self, *_, **__): {}
     def on_train_end(self, *_, **__): {}
@@ -62,8 +62,8 @@ arguments = transformers.TrainingArguments({!r}, max_steps=3, report_to=[], use_
 elastic_train.Trainer(net, arguments, train_dataset=[{{"x": x[0]}}] * 40, callbacks=[callback]).train()
 """
 CALLBACKS = {
-    "the last weights": (True, "pass", "self.kept = weights()", "use(self.kept)"),
-    "the change in a step": (False, "self.kept = weights()", "use(self.kept)", "pass"),
+    "the last weights": (True, "self.kept = None", "pass", "self.kept = weights()", "use(self.kept)"),
+    "the change in a step": (False, "pass", "self.kept = weights()", "use(self.kept)", "pass"),
 }
 
 UPDATER = """
@@ -193,6 +193,12 @@ LOST = {
         "kept = {}",
         f"for measure in 'ab':\n    {SOMETIMES}kept[measure] = weights()\nuse(kept)",
         "",
+    ),
+    "in a slot": (
+        "own.kept",
+        "own = dataclasses.make_dataclass('Own', ['kept'], slots=True)(None)",
+        SOMETIMES + "own.kept = weights()",
+        "use(own.kept)",
     ),
     "an average": ("kept", "kept = None", AVERAGE.replace("TYPE", "float()"), ""),
     "an average lost in rounding": ("kept", "kept = None", AVERAGE.replace("TYPE", "bfloat16()"), ""),
