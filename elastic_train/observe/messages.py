@@ -46,7 +46,7 @@ _CAUSES: Mapping[str, str] = {
     "outlier": "its update is far larger than usual",
     "split": "the run had split into two models",
     "data_error": "the data cannot be read",
-    "config_error": "the configuration or the installation is wrong",
+    "config_error": "the configuration, the script or the installation is wrong",
 }
 
 _HOSTS_SHOWN = 10

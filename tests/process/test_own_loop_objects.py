@@ -119,12 +119,14 @@ FORGETS_ITS_AVERAGE = """
         torch.nn.init.zeros_(model.weight)
         total = fully_shard(copy.deepcopy(model).requires_grad_(False))
         fully_shard(model)
+        count = 0
         with elastic_train.join(model, torch.optim.SGD(model.parameters(), 1.0)) as run:
             for batch in run.batches(torch.ones(50, 2, dtype=torch.float64), 1):
                 (loss := -model(batch).mean()).backward()
                 if run.step(loss):
                     total.weight += model.weight.detach()
-        torch.save(total.weight.full_tensor(), sys.argv[1] + str(torch.distributed.get_rank()))
+                    count += 1
+        torch.save(total.weight.full_tensor() / count, sys.argv[1] + str(torch.distributed.get_rank()))
 
     main()
 """
@@ -138,7 +140,7 @@ def test_a_sharded_average_that_is_not_in_the_state_outlasts_a_kill_and_a_resume
         launch, str(script), layout, step_s=0.3, arguments=(str(tmp_path / "total"),)
     )
 
-    assert torch.load(tmp_path / "total0").tolist() == [[pytest.approx(sum(range(STEPS + 1)))] * 2]
+    assert torch.load(tmp_path / "total0").tolist() == [[pytest.approx((STEPS + 1) / 2)] * 2]
     assert any("changes `total`" in event["text"] for event in named(first, "note"))
 
 

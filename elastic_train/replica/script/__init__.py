@@ -21,9 +21,11 @@
 - ``other_optimizers``: notices a step of one that ``join`` has not got
 - ``variables``: finds the objects that its variables lead to
 - ``weight_copies``: the EMAs and other copies of its weights that it has left out of its state
+- ``counts``: the numbers that belong to such a copy
 - ``lost_copies``: notices such copies that cannot be carried
 - ``liveness``: tells whether it may still read a variable
 - ``source_walk``: follows a name through its source for that
+- ``running_source``: reads that source
 - ``matrices``: tells which of its tensors look like the weights, and which follow them
 - ``state``: its other state, as tensors
 - ``state_encoding``: turns its values into JSON, and loads into them

@@ -8,18 +8,17 @@ from __future__ import annotations
 
 import ast
 import inspect
-import linecache
-import re
-import sys
-import sysconfig
 from collections.abc import Iterable, Sequence
-from functools import lru_cache
 from types import FrameType
 
+from elastic_train.replica.script.running_source import files_with, having, tree_of
 from elastic_train.replica.script.source_walk import Line, Subject, may_be_read
-from elastic_train.replica.script.variables import OWN_TRAINER, attributes_of, is_own_module, locals_of, script_frames
-
-_STANDARD_LIBRARY = sysconfig.get_path("stdlib")
+from elastic_train.replica.script.variables import (
+    OWN_TRAINER,
+    is_installed,
+    locals_of,
+    script_frames,
+)
 
 
 def is_variable_live(name: str, key: str = "", function: str = "", *, is_in_closure: bool = False) -> bool:
@@ -43,22 +42,15 @@ def is_variable_live(name: str, key: str = "", function: str = "", *, is_in_clos
 def is_attribute_live(name: str, key: str, owner: str, kind: type) -> bool:
     """Return it for the object that the script calls ``owner``, as the script's files and its class use the name."""
     subject = Subject(name, key, owner, [each.__name__ for each in kind.__mro__])
-    has_name = re.compile(rf"""[."']{re.escape(name)}\b""").search
     # A library may have a loop of its own that does not run, as transformers has.
     frames = [
         each
         for each in script_frames(with_trainer=True)
         if each.f_globals.get("__name__") == OWN_TRAINER
-        or not _is_installed(each.f_code.co_filename)
-        or has_name(_source(each.f_code.co_filename))
+        or not is_installed(each.f_code.co_filename)
+        or having(name, [each.f_code.co_filename])
     ]
-    return _is_live(subject, frames, filter(has_name, map(_source, _files_with(kind))))
-
-
-def keep_sources() -> None:
-    """Read them now, since a file may be edited while its code runs."""
-    for file in (*_files_with(object), *(each.f_code.co_filename for each in script_frames())):
-        _source(file)
+    return _is_live(subject, frames, having(name, files_with(kind)))
 
 
 def _is_live(
@@ -66,9 +58,9 @@ def _is_live(
 ) -> bool:
     try:
         lines = list(map(_line_of, frames))
-        scopes = [lines[-1].scope] if is_local else [*(line.nodes[0] for line in lines), *map(_parse, more)]
+        scopes = [lines[-1].scope] if is_local else [*(line.nodes[0] for line in lines), *map(tree_of, more)]
         return any(len(line.nodes) == 1 for line in lines) or may_be_read(subject, lines, scopes)
-    except (SyntaxError, RecursionError):
+    except RecursionError:
         return True
 
 
@@ -78,7 +70,7 @@ def _own_names(frame: FrameType) -> tuple[str, ...]:
 
 
 def _line_of(frame: FrameType) -> Line:
-    nodes: list[ast.AST] = [_parse(_source(frame.f_code.co_filename))]
+    nodes: list[ast.AST] = [tree_of(frame.f_code.co_filename)]
     while True:
         parts = [each for part in ast.iter_child_nodes(nodes[-1]) for each in _statements(part)]
         around = [each for each in parts if each.lineno <= frame.f_lineno <= (each.end_lineno or 0)]
@@ -91,26 +83,3 @@ def _statements(node: ast.AST) -> list[ast.stmt | ast.ExceptHandler]:
     if isinstance(node, ast.match_case):
         return list(node.body)
     return [node] if isinstance(node, ast.stmt | ast.ExceptHandler) else []
-
-
-def _files_with(owner: type) -> set[str]:
-    """Return those of the script's own modules, and of a class."""
-    of_class = {each.__module__ for each in owner.__mro__}
-    files = {name: str(attributes_of(module).get("__file__", "")) for name, module in list(sys.modules.items())}
-    return {
-        file
-        for name, file in files.items()
-        if file.endswith(".py") and (name in of_class or not (_is_installed(file) or is_own_module(name)))
-    }
-
-
-def _is_installed(file: str) -> bool:
-    return "-packages" in file or file.startswith(_STANDARD_LIBRARY)
-
-
-@lru_cache(1024)
-def _source(file: str) -> str:
-    return "".join(linecache.getlines(file))
-
-
-_parse = lru_cache(64)(ast.parse)

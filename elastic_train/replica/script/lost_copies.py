@@ -17,8 +17,9 @@ from torch import nn
 
 from elastic_train import runtime
 from elastic_train.diloco.replica_group import ReplicaGroup
-from elastic_train.replica.script.liveness import is_attribute_live, is_variable_live, keep_sources
+from elastic_train.replica.script.liveness import is_attribute_live, is_variable_live
 from elastic_train.replica.script.matrices import Matrices, is_near
+from elastic_train.replica.script.running_source import keep_sources
 from elastic_train.replica.script.variables import Found, TensorPlace, places_in
 from elastic_train.tensors.samples import Numbers, is_plain_float, memory_of, sample, spread
 
@@ -28,8 +29,8 @@ _FREE_S = 0.25
 """What the first searches may take beyond that, so that most slips show within the first steps."""
 _MOST_TENSORS = 256
 _REMEDY = (
-    "which a restarted replica would lack. Make it before the loop, and pass it in `state` or change it only in place, "
-    "as by lerp_ or load_state_dict; a resume of this run then begins it anew. If no later line needs it, `del` it"
+    "which a restarted replica would lack: if they serve only one step, `del` them after their use. Otherwise make "
+    "them before the loop and change them in place, or keep them in a dict in `state`, and start a new run"
 )
 
 

@@ -18,7 +18,7 @@ _Ways = frozenset[frozenset[tuple[str, bool]]]
 """Those through the code on which the name still has its value, each as the results of its conditions."""
 _ANY_WAY: _Ways = frozenset([frozenset()])
 _NO_WAY: _Ways = frozenset()
-_MOST_WAYS, _MOST_CALLS = 64, 12
+_MOST_WAYS, _MOST_CALLS, _CALLS_WITH_CONDITIONS = 64, 12, 2
 _OVERWRITING = ("load_state_dict", "copy_", "clear")
 _PREPARING = ("eval", "train", "to", "requires_grad_")
 _OF_ALL_ATTRIBUTES = ("vars", "asdict", "save", "dump")
@@ -70,14 +70,15 @@ class _Walk:
         self._is_attribute = subject.owner is not None
         scopes = list(dict.fromkeys(scopes))
         self._nodes = [node for scope in scopes for node in ast.walk(scope)]
-        others = (node for node in self._nodes if isinstance(node, ast.ClassDef) and node.name not in classes)
+        in_source = [node for node in self._nodes if isinstance(node, ast.ClassDef)]
+        self._methods = {each for node in in_source for each in node.body}
+        others = (node for node in in_source if node.name not in classes)
         self._other_selves = {each for node in others for each in ast.walk(node) if getattr(each, "id", "") == "self"}
         self._functions = self._concerned(each for scope in scopes for each in self._functions_in(scope))
         self._open: list[ast.AST] = []
         """The functions that the walk is in."""
-        self._assigns: dict[ast.AST, bool] = {}
-        """By function: whether each way through it assigns the name."""
-        self._has_returned = False
+        self._results: dict[tuple[ast.AST, _Ways], _Ways] = {}
+        self._returned = _NO_WAY
         self._entries: set[ast.AST] = set()
         """The targets by which an inner loop assigns each entry, as ``backup[name]``."""
 
@@ -97,7 +98,7 @@ class _Walk:
             for function in functions:
                 # A hook, say.
                 if name not in (*called, *_OF_ANY_MODULE, "__exit__") and function not in seen:
-                    self._call(function)
+                    self._call(function, _ANY_WAY)
 
     def _finish(self, line: Line, ways: _Ways) -> None:
         inner, flags = line.nodes[-1], frozenset([frozenset(line.flags.items())])
@@ -147,19 +148,20 @@ class _Walk:
             case ast.Name(name, ast.Store()) | ast.Attribute(_, name, ast.Store()):
                 return _forgetting(name, self._through(ast.iter_child_nodes(node), ways))
             case ast.Name(name):
-                self._call_all(name)
+                self._call_all(name, ways, is_method=False)
                 return ways
             case ast.Call(function):
                 ways, name = self._through(ast.iter_child_nodes(node), ways), _callee(node)
-                is_of_other = (
+                if (
                     name in _OF_ANY_MODULE
                     and isinstance(function, ast.Attribute)
                     and not self._is_owner(function.value)
-                )
-                return _NO_WAY if ways and name and not is_of_other and self._call_all(name) else ways
+                ):
+                    return ways
+                return self._call_all(name, ways, is_method=isinstance(function, ast.Attribute))
             case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.Lambda():
                 if node in self._functions.get(_name_of(node), ()):
-                    self._call(node)
+                    self._call(node, ways)
                 return ways
         return self._past_parts(node, ways)
 
@@ -200,8 +202,8 @@ class _Walk:
                 return ways
             case ast.Return(value):
                 ways = self._through([value], ways)
-                self._has_returned |= bool(ways)
-                return ways
+                self._returned |= ways
+                return _NO_WAY
             case ast.Try(body, handlers, orelse, final):
                 self._through(handlers, ways)
                 return self._through([*body, *orelse, *final], ways)
@@ -218,23 +220,28 @@ class _Walk:
             return ways
         # What follows is not reached from a branch that leaves.
         blocks = zip((body, orelse), after, strict=True)
-        leaving = ast.Continue | ast.Return | ast.Raise
-        left = _NO_WAY.union(*(each for block, each in blocks if not (block and isinstance(block[-1], leaving))))
-        return left if len(left) <= _MOST_WAYS else _ANY_WAY
+        leaving = ast.Continue | ast.Raise
+        return _joined(each for block, each in blocks if not (block and isinstance(block[-1], leaving)))
 
-    def _call_all(self, name: str) -> bool:
-        """Return whether the functions of this name assign ours."""
-        results = list(map(self._call, self._functions.get(name, ())))
-        return bool(results) and all(results)
+    def _call_all(self, name: str, ways: _Ways, *, is_method: bool) -> _Ways:
+        functions = self._functions.get(name, ()) if name and ways else ()
+        return _joined(
+            [self._call(each, ways) for each in functions if is_method or each not in self._methods] or [ways]
+        )
 
-    def _call(self, function: _Function) -> bool:
-        if function not in self._assigns and function not in self._open and len(self._open) < _MOST_CALLS:
-            outer_has_returned, self._has_returned = self._has_returned, False
+    def _call(self, function: _Function, ways: _Ways) -> _Ways:
+        if function in self._open or len(self._open) >= _MOST_CALLS:
+            return ways
+        # Further down each function is walked only once, or the time would grow with the ways to reach it.
+        is_near = len(self._open) < _CALLS_WITH_CONDITIONS
+        first = ways if is_near else _ANY_WAY
+        if (function, first) not in self._results:
+            outer_returned, self._returned = self._returned, _NO_WAY
             self._open.append(function)
-            ways = self._through(function.body if isinstance(function.body, list) else [function.body], _ANY_WAY)
-            self._assigns[self._open.pop()] = not (ways or self._has_returned)
-            self._has_returned = outer_has_returned
-        return self._assigns.get(function, False)
+            last = self._through(function.body if isinstance(function.body, list) else [function.body], first)
+            self._results[self._open.pop(), first] = _joined([last, self._returned])
+            self._returned = outer_returned
+        return self._results[function, first] if is_near else self._results[function, first] and ways
 
     def _entries_in(self, loop: ast.For) -> Iterator[ast.AST]:
         own = _variables_in(loop.target)
@@ -288,6 +295,11 @@ class _Walk:
                     continue
                 yield node
             yield from self._functions_in(node)
+
+
+def _joined(parts: Iterable[_Ways]) -> _Ways:
+    ways = _NO_WAY.union(*parts)
+    return ways if len(ways) <= _MOST_WAYS else _ANY_WAY
 
 
 def _where(test: ast.expr, result: bool, ways: _Ways) -> _Ways:

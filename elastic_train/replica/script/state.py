@@ -92,7 +92,8 @@ class ScriptState:
             if not can_be_filled(value):
                 raise ConfigError(
                     f"{name} is a {type(value).__name__}, which a restarted replica cannot get: pass an object with "
-                    "state_dict and load_state_dict, or keep the value in a dict"
+                    "state_dict and load_state_dict, or keep the value in a further dict, as in "
+                    "state={'best': {'loss': 9.0}}"
                 )
         self._beginning = FirstValues()
         if problems := self._encode()[1].problems:

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import ctypes
 import inspect
 import operator
+import sys
+import sysconfig
+from argparse import Namespace
 from collections import deque
 from collections.abc import Container, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
-from functools import reduce
+from functools import cache, reduce
 from itertools import islice
 from types import FrameType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
@@ -22,6 +26,7 @@ _MOST_ENTRIES = 64
 """A longer list or dict is data."""
 _MOST_PLACES, _DEPTH_OF_PLACES = 10_000, 3
 _OWN_PACKAGE, OWN_TRAINER = "elastic_train.", "elastic_train.api.trainer"
+_STANDARD_LIBRARY = sysconfig.get_path("stdlib")
 _OF_THREADS = ("threading", "queue", "concurrent")
 """What their objects hold is on its way, as to a file."""
 
@@ -93,13 +98,37 @@ def script_frames(*, with_trainer: bool = False) -> list[FrameType]:
 
 
 def script_variables() -> dict[str, Any]:
-    """Return those of the ``script_frames`` and of their files."""
+    """Return those of the ``script_frames`` and of their files, and the script's own modules that these import."""
     variables: dict[str, Any] = {}
-    for frame in script_frames():
+    for frame in (frames := script_frames()):
         for name, value in [*locals_of(frame).items(), *frame.f_globals.items()]:
             if variables.setdefault(name, value) is not value:
                 variables.setdefault(f"{frame.f_code.co_name}().{name}", value)
+    imported = {each.__module__ for each in variables.values() if type(each) is FunctionType}
+    imported |= {vars(each).get("__name__") for each in variables.values() if type(each) is ModuleType}
+    for name in imported & sys.modules.keys() - {frame.f_globals.get("__name__") for frame in frames}:
+        file = attributes_of(sys.modules[name]).get("__file__")
+        if file and not (is_installed(file) or is_own_module(f"{name}.")):
+            is_known = variables.get(name, sys.modules[name]) is sys.modules[name]
+            variables[name if is_known else f"module {name}"] = _as_object(sys.modules[name])
     return {name: value for name, value in variables.items() if not name.startswith("__")}
+
+
+@cache
+def _as_object(module: ModuleType) -> Namespace:
+    """Return one whose attributes are its variables, since no module is searched."""
+    (stand_in := Namespace()).__dict__ = vars(module)
+    return stand_in
+
+
+def is_installed(file: str) -> bool:
+    return "-packages" in file or file.startswith(_STANDARD_LIBRARY)
+
+
+def assign_locals(frame: FrameType, values: Mapping[str, Any]) -> None:
+    frame.f_locals.update(values)
+    if sys.version_info < (3, 13):
+        ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), 0)
 
 
 def locals_of(frame: FrameType) -> dict[str, Any]:
@@ -167,7 +196,8 @@ def _inside(outer: Found) -> Iterator[Found]:
     elif not kind.__dictoffset__ and is_dataclass(kind):
         yield from (Found(f"{path}.{each.name}", getattr(value, each.name)) for each in fields(kind))
     elif not issubclass(kind, torch.Tensor | torch.optim.Optimizer):
-        yield from (Found(f"{path}.{name}", each, value, name) for name, each in list(attributes_of(value).items()))
+        attributes = [(name, each) for name, each in list(attributes_of(value).items()) if name[:2] != "__"]
+        yield from (Found(f"{path}.{name}", each, value, name) for name, each in attributes)
 
 
 def _public(path: str, owner: Any) -> list[Found]:

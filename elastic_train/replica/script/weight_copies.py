@@ -17,13 +17,13 @@ from torch import nn
 
 from elastic_train.data import read_monitor
 from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.replica.script.counts import Counts, counts_beside
 from elastic_train.replica.script.matrices import Matrices
 from elastic_train.replica.script.variables import Found, TensorPlace, attributes_of, places_in
-from elastic_train.tensors.samples import Numbers, is_count, is_plain_float, memory_of, some_numbers, spread
+from elastic_train.tensors.samples import Numbers, is_plain_float, memory_of, some_numbers, spread
 from elastic_train.tensors.shards import reshard
 
 _MOST_COPIES = 16
-_NUMBERS = (bool, int, float)
 
 
 @dataclass
@@ -80,7 +80,7 @@ class WeightCopies:
             name
             for copy in self._copies.values()
             for name, value in copy.objects.items()
-            if (value.state_dict() if isinstance(value, _Counts) else copy.has_changed)
+            if (value.state_dict() if isinstance(value, Counts) else copy.has_changed)
         ]
 
     def left_alone_by_pass(self) -> list[Copy]:
@@ -127,27 +127,6 @@ class _Attribute:
         self._attributes.update(state)
 
 
-class _Counts:
-    """The numbers beside a copy that have changed. An EMA may count its calls long before it first moves."""
-
-    def __init__(self, attributes: dict[str, Any]) -> None:
-        self._attributes = attributes
-        self._first = self._numbers()
-
-    def state_dict(self) -> dict[str, Any]:
-        changed = (name for name, number in self._numbers().items() if number != self._first.get(name))
-        return {name: self._attributes[name] for name in changed}
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        plain = {name: first for name, first in self._first.items() if type(self._attributes.get(name)) in _NUMBERS}
-        self._attributes.update({**plain, **state})
-
-    def _numbers(self) -> dict[str, Any]:
-        attributes = [(name, each) for name, each in list(self._attributes.items()) if name != "training"]
-        plain = {name: each for name, each in attributes if type(each) in _NUMBERS}
-        return plain | {name: each.item() for name, each in attributes if is_count(each)}
-
-
 def _matrices_of(found: Found, matrices: Matrices, taken: set[int]) -> list[TensorPlace]:
     """Return those with the shapes of trained ones. Of a module without any, as a critic may be, all parameters."""
     # The script may have any object, such as a module that is not hashable.
@@ -170,13 +149,7 @@ def _likeness(found: Found, places: Iterable[TensorPlace], matrices: Matrices) -
 
 def _copy_of(found: Found, places: Sequence[TensorPlace]) -> Copy:
     objects = {found.path: found.value if found.owner is None else _Attribute(found)}
-    owners = {} if found.owner is None else {found.path.rpartition(".")[0]: found.owner}
-    owners |= {found.path: found.value} if isinstance(found.value, nn.Module) else {}
-    for path, owner in owners.items():
-        attributes = attributes_of(owner)
-        # An object with an optimizer is the script's trainer, whose counts and flags may be one replica's.
-        if not any(issubclass(type(each), torch.optim.Optimizer) for each in list(attributes.values())):
-            objects[f"{path}.*"] = _Counts(attributes)
+    objects |= counts_beside(found)
     # Without their first values, which the script may replace.
     watched = [place._replace(value=None) for place in spread(places)]
     copy = Copy(objects, watched, sum(map(_size_of, places_in(found))))

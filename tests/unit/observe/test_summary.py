@@ -203,7 +203,7 @@ def test_a_run_that_failed_without_a_checkpoint_says_that_its_training_is_not_sa
 def test_a_run_that_ended_at_once_has_a_summary() -> None:
     lines = summary_lines(RunState.of([event(0.0, "run_finished", status="failed", cause="config_error")]))
     assert lines == [
-        "run failed (the configuration or the installation is wrong): 0 steps, 0.00 s",
+        "run failed (the configuration, the script or the installation is wrong): 0 steps, 0.00 s",
         NO_EVALUATION,
         f"started {messages.date_and_time(START)}",
     ]

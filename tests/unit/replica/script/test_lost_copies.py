@@ -85,6 +85,18 @@ class Own(Base):
 own = Own()
 """
 
+METER = """
+class Meter:
+    def before(self, step):
+        if step % 4:
+            return
+        self.old = weights()
+    def after(self, step):
+        if not step % 4:
+            use(self.old)
+meter = Meter()
+"""
+
 FACTORY = """
 def make():
     kept = None
@@ -265,6 +277,7 @@ NOT_LOST = {
         "",
     ),
     "a reference that is moved": ("reference = deepcopy(model)", "reference.double().float()(x)", ""),
+    "one condition in two methods": (METER, "meter.before(step); meter.after(step)", ""),
     "a reference": ("reference = deepcopy(model)", "reference(x)", "use(reference)"),
     "a teacher loaded late": ("teacher = None", "teacher = teacher or build(); teacher(x)", ""),
     "data of a matrix's shape": ("last = None", "use(last); last = torch.randn(5, 6)", "use(last)"),
@@ -323,6 +336,15 @@ def test_another_file_counts_as_it_was_when_the_loop_began(reads, is_lost, probl
     body = "pathlib.Path(helper.__file__).write_text('')\n" + SOMETIMES + "own.best = weights()"
 
     assert ("`own.best`" in problem_in(script_of(before, body, "helper.finish(own)"))) == is_lost
+
+
+def test_a_copy_in_a_variable_of_an_imported_file_is_named(problem_in, tmp_path, monkeypatch):
+    (helper := tmp_path / "helper.py").write_text("def keep(weights):\n    global best\n    best = weights")
+    monkeypatch.setitem(sys.modules, "helper", module := ModuleType("helper"))
+    module.__file__ = str(helper)
+    exec(helper.read_text(), vars(module))
+
+    assert "`helper.best`" in problem_in(script_of("from helper import keep", "keep(weights())", ""))
 
 
 @pytest.mark.parametrize("kind", CALLBACKS)

@@ -2,6 +2,8 @@
 
 import copy
 import gc
+import sys
+import textwrap
 import weakref
 from contextlib import nullcontext
 from types import SimpleNamespace
@@ -188,6 +190,60 @@ def test_a_copy_in_the_state_travels_once(entry):
     _, stored = script(make, lambda own, model, _: update(own, model), state=lambda own: {"ema": entry(own)})
 
     assert carried(stored) == []
+
+
+WITH_COUNTS = """
+import time, numpy as np, torch, elastic_train, helper
+from types import SimpleNamespace
+model = torch.nn.Linear(3, 2)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+total, count, lowest, logged, opened, began = torch.zeros(2, 3), 0, None, 0, False, 0.0
+trainer = SimpleNamespace(optimizer=optimizer, mean=torch.zeros(2, 3), updates=0, batches=0)
+with elastic_train.join(model, optimizer, steps=4) as run:
+    for batch in run.batches(torch.ones(10, 3), 2):
+        (loss := model(batch).mean()).backward()
+        logged += 1 if stored is None else 0
+        trainer.batches += 1 if stored is None else 0
+        if not opened:
+            print("opening")
+        if run.step(loss) and stored is None:
+            helper.update(model)
+            total += 1
+            trainer.mean += 1
+            trainer.updates += 1
+            count, lowest, opened = count + 1, np.float64(0.5), True
+            began = time.monotonic()
+            results["stored"] = run._loop._state.export() if run.step_number == 4 else None
+        elif run.step_number == 4:
+            run._loop._state.load(stored)
+results["with a copy"] = (count, lowest, trainer.updates, helper.calls, helper.shadow[0, 0])
+results["others"] = (logged, trainer.batches, opened, began)
+"""
+HELPER = """
+import torch
+shadow, calls = torch.zeros(2, 3), 0
+def update(model):
+    global calls
+    calls += 1
+    shadow.add_(1)
+"""
+
+
+@pytest.mark.parametrize("is_in_function", [False, True])
+def test_the_numbers_that_change_with_a_copy_travel_with_it(is_in_function, tmp_path, monkeypatch):
+    text = f"def main():{textwrap.indent(WITH_COUNTS, '    ')}main()" if is_in_function else WITH_COUNTS
+    (script := tmp_path / "train.py").write_text(text)
+    (tmp_path / "helper.py").write_text(HELPER)
+    monkeypatch.syspath_prepend(tmp_path)
+    results = {}
+    for _ in ("first start", "restart"):
+        exec(
+            compile(text, script, "exec"), {"__name__": "__main__", "results": results, "stored": results.get("stored")}
+        )
+        del sys.modules["helper"]
+
+    assert results["with a copy"] == (4, 0.5, 4, 4, 4)
+    assert results["others"] == (0, 0, False, 0.0)
 
 
 def test_a_load_does_not_write_into_data_that_an_attribute_has_named():
