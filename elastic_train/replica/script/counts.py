@@ -93,7 +93,7 @@ def _numbers_among(names: Iterable[str], variables: Mapping[str, Any]) -> set[st
 
 def _changed_with(name: str, tree: ast.Module) -> set[str]:
     """Return what is assigned under a condition, or counted in a function, that has the name too."""
-    changed, switches = set(), set()
+    changed, switches = set[str](), set[str]()
     for block in ast.walk(tree):
         if isinstance(block, ast.If | ast.FunctionDef) and name in _names_in(block):
             changed.update(_assigned_in(block))

@@ -48,9 +48,9 @@ def is_attribute_live(name: str, key: str, owner: str, kind: type) -> bool:
         for each in script_frames(with_trainer=True)
         if each.f_globals.get("__name__") == OWN_TRAINER
         or not is_installed(each.f_code.co_filename)
-        or having(name, [each.f_code.co_filename])
+        or having(name, [each.f_code.co_filename], as_attribute=True)
     ]
-    return _is_live(subject, frames, having(name, files_with(kind)))
+    return _is_live(subject, frames, having(name, files_with(kind), as_attribute=True))
 
 
 def _is_live(

@@ -29,9 +29,9 @@ def files_with(kind: type) -> set[str]:
     }
 
 
-def having(name: str, files: Iterable[str]) -> list[str]:
+def having(name: str, files: Iterable[str], *, as_attribute: bool = False) -> list[str]:
     """Return those with this word."""
-    word = re.compile(rf"\b{re.escape(name)}\b")
+    word = re.compile((r"""[."']""" if as_attribute else r"\b") + re.escape(name) + r"\b")
     return [file for file in files if name in _source(file) and word.search(_source(file))]
 
 

@@ -105,7 +105,7 @@ def script_variables() -> dict[str, Any]:
             if variables.setdefault(name, value) is not value:
                 variables.setdefault(f"{frame.f_code.co_name}().{name}", value)
     imported = {each.__module__ for each in variables.values() if type(each) is FunctionType}
-    imported |= {vars(each).get("__name__") for each in variables.values() if type(each) is ModuleType}
+    imported |= {str(vars(each).get("__name__")) for each in variables.values() if type(each) is ModuleType}
     for name in imported & sys.modules.keys() - {frame.f_globals.get("__name__") for frame in frames}:
         file = attributes_of(sys.modules[name]).get("__file__")
         if file and not (is_installed(file) or is_own_module(f"{name}.")):

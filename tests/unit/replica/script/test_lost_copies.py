@@ -61,9 +61,10 @@ class Net(nn.Module):
 arguments = transformers.TrainingArguments({!r}, max_steps=3, report_to=[], use_cpu=True, disable_tqdm=True)
 elastic_train.Trainer(net, arguments, train_dataset=[{{"x": x[0]}}] * 40, callbacks=[callback]).train()
 """
+# transformers' own source has that word too.
 CALLBACKS = {
-    "the last weights": (True, "self.kept = None", "pass", "self.kept = weights()", "use(self.kept)"),
-    "the change in a step": (False, "pass", "self.kept = weights()", "use(self.kept)", "pass"),
+    "the last weights": (True, "self.before = None", "pass", "self.before = weights()", "use(self.before)"),
+    "the change in a step": (False, "pass", "self.before = weights()", "use(self.before)", "pass"),
 }
 
 UPDATER = """
@@ -351,7 +352,7 @@ def test_a_copy_in_a_variable_of_an_imported_file_is_named(problem_in, tmp_path,
 def test_a_callback_of_the_trainer(kind, problem_in, tmp_path):
     is_lost, *methods = CALLBACKS[kind]
 
-    assert ("`callback.kept`" in problem_in(TOP + TRAINER.format(*methods, str(tmp_path)))) == is_lost
+    assert ("`callback.before`" in problem_in(TOP + TRAINER.format(*methods, str(tmp_path)))) == is_lost
 
 
 @pytest.mark.parametrize(("step_s", "step"), [(1000, 7), (0, 20)], ids=["in time", "at the last step"])
