@@ -318,6 +318,33 @@ def test_a_gathered_copy_on_one_rank_ends_the_run(launch, tmp_path):
     assert "in `snapshots`" in run.tail()
 
 
+HAS_A_SHARDED_REFERENCE = """
+    import copy, torch, elastic_train
+    from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+    torch.distributed.init_process_group("gloo")
+    model = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.Linear(8, 4))
+    reference = copy.deepcopy(model).requires_grad_(False)
+    for each in (model[0], model, reference[0], reference):
+        fully_shard(each, mp_policy=MixedPrecisionPolicy(param_dtype=torch.bfloat16))
+    with elastic_train.join(model, torch.optim.SGD(model.parameters(), 0.001)) as run:
+        for batch in run.batches(torch.randn(50, 8), 2):
+            with torch.no_grad():
+                target = reference(batch)
+            (loss := (model(batch) - target).float().sin().sum()).backward()
+            run.step(loss)
+"""
+
+
+@pytest.mark.slow
+def test_a_reference_that_fsdp_leaves_gathered_is_no_new_copy(launch, tmp_path):
+    (script := tmp_path / "train.py").write_text(textwrap.dedent(HAS_A_SHARDED_REFERENCE))
+    layout = {"training.steps": 10, "orchestrator.replicas": 1, "orchestrator.procs_per_replica": 2}
+    run = launch(str(script), *as_flags(layout))
+
+    assert run.wait(END_S) == 0, run.tail()
+    assert not any("`reference`" in event["text"] for event in named(run, "note"))
+
+
 REPLACES_ITS_TARGET = """
     import copy, sys, torch, elastic_train
     model = torch.nn.Linear(4, 4)

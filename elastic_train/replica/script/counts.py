@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import ast
 import sys
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
@@ -26,9 +26,7 @@ from elastic_train.replica.script.variables import (
 )
 from elastic_train.tensors.samples import is_count
 
-_PLAIN = (bool, int, float, np.float32, np.float64, np.int64, type(None))
-_CLOCKS = {"time", "monotonic", "perf_counter", "now"}
-"""Their readings mean nothing on another host."""
+_PLAIN = (bool, int, float, np.float32, np.float64, np.int64, str, type(None))
 
 
 class Counts:
@@ -38,9 +36,10 @@ class Counts:
         self,
         read: Callable[[], Mapping[str, Any]],
         write: Callable[[Mapping[str, Any]], None],
-        only: Container[str] | None = None,
+        only: Collection[str] | None = None,
     ) -> None:
-        self._read, self._write, self._only = read, write, only
+        """``only`` names those that are meant; None: all, as they are the copy's own."""
+        self._read, self._write, self.only = read, write, only
         self._first = self._numbers()
 
     def state_dict(self) -> dict[str, Any]:
@@ -57,18 +56,20 @@ class Counts:
         meant = {
             name: each
             for name, each in self._read().items()
-            if name != "training" and (self._only is None or name in self._only)
+            if name != "training" and (self.only is None or name in self.only)
         }
         plain = {name: each for name, each in meant.items() if type(each) in _PLAIN}
         return plain | {name: each.item() for name, each in meant.items() if is_count(each)}
 
 
 def counts_beside(copy: Found) -> dict[str, Counts]:
-    """Return all of the copy's own object, and those that the script changes in one block with the copy, by a name."""
+    """Return all of the copy's own object, and others that belong to it, by a name for the state."""
     frames = [each for each in script_frames() if not is_installed(each.f_code.co_filename)]
     files = {each.f_code.co_filename for each in frames}
     for owner in (copy.owner, sys.modules.get(type(copy.owner).__module__)):
-        files |= {file} if (file := attributes_of(owner).get("__file__")) and not is_installed(file) else set()
+        files |= (
+            {file} if (file := str(attributes_of(owner).get("__file__") or "")) and not is_installed(file) else set()
+        )
     names = {copy.way()[0].path.rpartition(".")[2], copy.attribute} - {"self", ""}
     changed = {each for name in names for file in having(name, files) for each in _changed_with(name, tree_of(file))}
     owners = {} if copy.owner is None else {copy.path.rpartition(".")[0]: copy.owner}
@@ -78,7 +79,8 @@ def counts_beside(copy: Found) -> dict[str, Counts]:
         attributes = attributes_of(owner)
         # The other counts and flags of a trainer or a Python module may be one replica's.
         is_trainer = any(issubclass(type(each), torch.optim.Optimizer) for each in list(attributes.values()))
-        only = _numbers_among(changed, attributes) if is_trainer or "__name__" in attributes else None
+        is_shared = is_trainer or "__file__" in attributes
+        only = _numbers_among(changed, attributes) if is_shared else None
         counts[f"{path}.*"] = Counts(attributes.copy, attributes.update, only)
     for frame in frames:
         if own := _numbers_among(changed, locals_of(frame)):
@@ -92,32 +94,57 @@ def _numbers_among(names: Iterable[str], variables: Mapping[str, Any]) -> set[st
 
 
 def _changed_with(name: str, tree: ast.Module) -> set[str]:
-    """Return what is assigned under a condition, or counted in a function, that has the name too."""
+    """Return the counts by which the copy is divided, and the scores by which it is chosen.
+
+    Any other variable may be the process's own: a restarted script must set up again what ``if count == 0`` does.
+    """
+    nodes = list(ast.walk(tree))
+    divisors = {each for node in nodes for part in _divisors_in(node, name) for each in _names_in(part)}
     changed, switches = set[str](), set[str]()
-    for block in ast.walk(tree):
-        if isinstance(block, ast.If | ast.FunctionDef) and name in _names_in(block):
-            changed.update(_assigned_in(block))
-        elif isinstance(block, ast.If):
-            switches.add(_switch_of(block.test))
-    return changed - switches
+    for block in (node for node in nodes if isinstance(node, ast.If | ast.FunctionDef)):
+        test = getattr(block, "test", ast.Pass())
+        if name not in _names_in(block):
+            switches.update(_name_of(side) for pair in _compared_in(test, ast.Eq) for side in pair)
+        elif "__name__" not in _names_in(test):
+            assigned = dict(pair for line in block.body for pair in _assigned_by(line))
+            counted = {_name_of(line.target) for line in block.body if isinstance(line, ast.AugAssign)}
+            changed |= counted & divisors
+            if _is_record(test, assigned):
+                changed |= assigned.keys()
+    return changed - switches - {""}
 
 
-def _assigned_in(block: ast.If | ast.FunctionDef) -> Iterator[str]:
-    for line in [*block.body, *getattr(block, "orelse", [])]:
-        if _names_in(line) & _CLOCKS:
-            continue
-        if isinstance(line, ast.AugAssign):
-            yield _name_of(line.target)
-        elif isinstance(line, ast.Assign) and isinstance(block, ast.If):
-            yield from (_name_of(each) for target in line.targets for each in getattr(target, "elts", [target]))
+def _divisors_in(node: ast.AST, name: str) -> list[ast.expr]:
+    match node:
+        case ast.BinOp(_, ast.Div() | ast.Pow(), value) | ast.AugAssign(_, ast.Div(), value):
+            return [value]
+        case ast.Call(function, given) if _name_of(function) in ("div", "div_") or name in _names_in(function):
+            return given
+        case ast.Call(_, given) if name in map(_name_of, given):
+            return given
+    return []
 
 
-def _switch_of(test: ast.expr) -> str:
-    """Return the name in ``if count == 0`` or ``if not ready``. What that sets up, a restarted script must do again."""
-    match test:
-        case ast.UnaryOp(ast.Not(), value) | ast.Compare(value, [ast.Eq()], [ast.Constant()]):
-            return _name_of(value)
-    return _name_of(test)
+def _is_record(test: ast.AST, assigned: Mapping[str, ast.expr]) -> bool:
+    """Return whether a block is like ``if loss < lowest - margin: lowest = loss``."""
+    for pair in _compared_in(test, ast.Lt | ast.LtE | ast.Gt | ast.GtE):
+        for old, new in (pair, pair[::-1]):
+            value = assigned.get(_name_of(getattr(old, "left", old)))
+            if value is not None and ast.unparse(getattr(new, "target", new)) in ast.unparse(value):
+                return not isinstance(value, ast.BinOp)
+    return False
+
+
+def _compared_in(test: ast.AST, kind: Any) -> list[tuple[ast.expr, ast.expr]]:
+    comparisons = (node for node in ast.walk(test) if isinstance(node, ast.Compare))
+    return [(each.left, each.comparators[0]) for each in comparisons if isinstance(each.ops[0], kind)]
+
+
+def _assigned_by(line: ast.stmt) -> Iterator[tuple[str, ast.expr]]:
+    if isinstance(line, ast.Assign):
+        for target in line.targets:
+            pairs = zip(getattr(target, "elts", [target]), getattr(line.value, "elts", [line.value]), strict=False)
+            yield from ((_name_of(each), value) for each, value in pairs)
 
 
 def _names_in(node: ast.AST) -> set[str]:

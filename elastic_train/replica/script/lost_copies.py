@@ -12,7 +12,6 @@ from functools import cache
 from itertools import islice
 from typing import NamedTuple
 
-import torch
 from torch import nn
 
 from elastic_train import runtime
@@ -21,7 +20,7 @@ from elastic_train.replica.script.liveness import is_attribute_live, is_variable
 from elastic_train.replica.script.matrices import Matrices, is_near
 from elastic_train.replica.script.running_source import keep_sources
 from elastic_train.replica.script.variables import Found, TensorPlace, places_in
-from elastic_train.tensors.samples import Numbers, is_plain_float, memory_of, sample, spread
+from elastic_train.tensors.samples import Numbers, is_plain_float, memory_of, sample, some_numbers, spread
 
 _TIME_PER_SEARCH = 200
 """The training takes this many times as long as the searches in it."""
@@ -46,8 +45,10 @@ class _Name(NamedTuple):
 
     def is_live(self) -> bool:
         found = self.found
-        if found.outer and found.owner is not None:
-            return is_attribute_live(found.attribute, self.key, found.outer.path.rpartition(".")[2], type(found.owner))
+        if found.outer and found.attribute:
+            return is_attribute_live(
+                found.attribute, self.key, found.outer.path.rpartition(".")[2], type(found.outer.value)
+            )
         function, _, name = found.path.rpartition("().")
         return is_variable_live(name, self.key, function, is_in_closure=found.outer is not None)
 
@@ -73,10 +74,10 @@ class LostCopies:
         self._group = group
         self._first_objects: set[int] = set()
         self._first_memory: set[int] = set()
-        self._first_numbers: dict[str, torch.Tensor] = {}
-        """By path. A script may move a reference model to the host and back."""
+        self._first_numbers: set[bytes] = set()
+        """A script may move a reference to the host and back."""
         self._is_live: dict[str, bool] = {}
-        self._numbers: dict[str, torch.Tensor] = {}
+        self._numbers: dict[str, bytes] = {}
         """By path: the samples of the last search."""
         self._next_at = 0.0
         self.problem = ""
@@ -88,8 +89,10 @@ class LostCopies:
         for found, places in self._with_places(objects):
             self._first_objects.add(id(found.value))
             self._first_memory.update(memory_of(place.value) for place in places)
-            self._first_numbers |= {place.path: self._matrices.sample_of(place.value) for place in spread(places)}
-        self._numbers = self._first_numbers
+            self._numbers |= {
+                each.path: some_numbers([self._matrices.sample_of(each.value)]) for each in spread(places)
+            }
+        self._first_numbers = set(self._numbers.values())
         self._next_at = runtime.monotonic() - _TIME_PER_SEARCH * _FREE_S
 
     def look(self, *, is_last: bool = False) -> None:
@@ -116,18 +119,17 @@ class LostCopies:
                 self._numbers = numbers
                 return suspects
 
-    def _suspects(self) -> tuple[list[tuple[_Name, Numbers]], dict[str, torch.Tensor]]:
+    def _suspects(self) -> tuple[list[tuple[_Name, Numbers]], dict[str, bytes]]:
         """Return the new matrices that are near the weights or change like them, and the samples of all by path."""
         weights, suspects, samples = cache(self._matrices.samples), [], {}
         dead = {path for path, is_live in self._is_live.items() if not is_live}
         for found, place, is_of_several in islice(self._matrices_in(self._objects(dead)), _MOST_TENSORS):
             name, path = self._name_of(found, place), place.path
-            numbers = samples[path] = self._matrices.sample_of(place.value)
-            has_changed = path in self._numbers and not torch.equal(numbers, self._numbers[path])
-            if path in self._first_numbers:
-                is_new = not torch.equal(numbers, self._first_numbers[path])
-            else:
-                is_new = has_changed or memory_of(place.value) not in self._first_memory
+            numbers = self._matrices.sample_of(place.value)
+            samples[path] = some_numbers([numbers])
+            has_changed = samples[path] != self._numbers.get(path, samples[path])
+            has_new_memory = memory_of(place.value) not in self._first_memory
+            is_new = (has_changed or has_new_memory) and samples[path] not in self._first_numbers
             is_suspect = (has_changed and is_of_several) or (is_new and is_near(numbers, weights(place.value.shape)))
             if is_suspect and name.path not in dead:
                 suspects.append((name, place.value))
@@ -157,13 +159,15 @@ class LostCopies:
     def _with_places(self, objects: Iterable[Found]) -> Iterator[tuple[Found, list[TensorPlace]]]:
         own = {memory_of(each) for each in self._own() if isinstance(each, Numbers) and is_plain_float(each)}
         for found in objects:
-            fitting = (each for each in places_in(found) if self._matrices.fit(each.value))
+            fitting = (each for each in places_in(found) if self._matrices.fit(each.value) and each.value.itemsize > 1)
             yield found, [each for each in fitting if memory_of(each.value) not in own]
 
 
 def _is_among(value: Numbers, carried: Iterable[Numbers]) -> bool:
     """A ``state_dict`` may return copies, also of another type."""
-    numbers, alike = sample(value), (each for each in carried if each.shape == value.shape)
+    numbers = sample(value)
     return any(
-        memory_of(each) == memory_of(value) or (own := sample(each)).equal(numbers.to(own.dtype)) for each in alike
+        memory_of(each) == memory_of(value)
+        or (each.shape == value.shape and (own := sample(each)).equal(numbers.to(own.dtype)))
+        for each in carried
     )

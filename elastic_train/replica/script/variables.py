@@ -107,8 +107,8 @@ def script_variables() -> dict[str, Any]:
     imported = {each.__module__ for each in variables.values() if type(each) is FunctionType}
     imported |= {str(vars(each).get("__name__")) for each in variables.values() if type(each) is ModuleType}
     for name in imported & sys.modules.keys() - {frame.f_globals.get("__name__") for frame in frames}:
-        file = attributes_of(sys.modules[name]).get("__file__")
-        if file and not (is_installed(file) or is_own_module(f"{name}.")):
+        file = str(attributes_of(sys.modules[name]).get("__file__") or "")
+        if file and type(sys.modules[name]) is ModuleType and not (is_installed(file) or is_own_module(f"{name}.")):
             is_known = variables.get(name, sys.modules[name]) is sys.modules[name]
             variables[name if is_known else f"module {name}"] = _as_object(sys.modules[name])
     return {name: value for name, value in variables.items() if not name.startswith("__")}
@@ -194,7 +194,7 @@ def _inside(outer: Found) -> Iterator[Found]:
             for name, parameter in list(module._parameters.items()):
                 yield from _public(f"{path}{at}.{name}", parameter)
     elif not kind.__dictoffset__ and is_dataclass(kind):
-        yield from (Found(f"{path}.{each.name}", getattr(value, each.name)) for each in fields(kind))
+        yield from (Found(f"{path}.{each.name}", getattr(value, each.name), None, each.name) for each in fields(kind))
     elif not issubclass(kind, torch.Tensor | torch.optim.Optimizer):
         attributes = [(name, each) for name, each in list(attributes_of(value).items()) if name[:2] != "__"]
         yield from (Found(f"{path}.{name}", each, value, name) for name, each in attributes)

@@ -7,6 +7,7 @@ in when it first changes. One that never does, such as DPO's reference model, do
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -39,6 +40,12 @@ class Copy:
     """Some of them, when the script last had its turn after a step."""
     has_changed: bool = False
 
+    def needs(self, value: Any) -> bool:
+        """Return whether one of its ``objects`` must travel. Its own counts may change long before it does."""
+        if isinstance(value, Counts):
+            return (self.has_changed or value.only is None) and bool(value.state_dict())
+        return self.has_changed
+
     def look(self) -> bytes:
         return some_numbers(filter(is_plain_float, (place.present() for place in self.watched)))
 
@@ -63,6 +70,8 @@ class WeightCopies:
                 candidates.append((found, places))
         candidates.sort(key=lambda each: _likeness(each[0], each[1], matrices), reverse=True)
         self._copies = {found.path: _copy_of(found, places) for found, places in candidates[:_MOST_COPIES]}
+        modules = (found.value for found, _ in candidates if isinstance(found.value, nn.Module))
+        self._modules = [(weakref.ref(each), _parts_of(each)) for each in modules]
         self._is_idle = not group.any(bool(self._copies))
 
     @property
@@ -70,18 +79,19 @@ class WeightCopies:
         return {name: value for copy in self._copies.values() for name, value in copy.objects.items()}
 
     def present(self) -> list[Any]:
-        """Return the script's objects for which the ``travelling`` ones stand by now."""
+        """Return the script's objects that it looks after: those that travel, and the modules that it began with.
+
+        FSDP may leave such a module with gathered parameters, which would pass for a new copy.
+        """
         objects = map(self.objects.get, self.travelling())
-        return [each.present() if isinstance(each, _Attribute) else each for each in objects]
+        modules = [
+            module for first, parts in self._modules if (module := first()) is not None and _parts_of(module) == parts
+        ]
+        return [*modules, *(each.present() if isinstance(each, _Attribute) else each for each in objects)]
 
     def travelling(self) -> list[str]:
         """Return the names of the ``objects`` that a peer or a checkpoint must get."""
-        return [
-            name
-            for copy in self._copies.values()
-            for name, value in copy.objects.items()
-            if (value.state_dict() if isinstance(value, Counts) else copy.has_changed)
-        ]
+        return [name for copy in self._copies.values() for name, value in copy.objects.items() if copy.needs(value)]
 
     def left_alone_by_pass(self) -> list[Copy]:
         """Call it in ``run.step``. What a pass works on is no average, and the script may well reset it afterwards."""
@@ -103,7 +113,10 @@ class WeightCopies:
         for name in sorted(self._group.gather_names(new)):
             if name in self._copies and not self._copies[name].has_changed:
                 self._copies[name].has_changed = True
+                objects = self._copies[name].objects.values()
+                counts = {f"`{count}`" for each in objects if isinstance(each, Counts) for count in each.only or ()}
                 note = f"the script changes `{name}`, so the run carries it as if it were in `state`"
+                note += f", and with it {', '.join(sorted(counts))}" if counts else ""
                 read_monitor.current().note(note)
 
     def release(self) -> None:
@@ -140,6 +153,10 @@ def _matrices_of(found: Found, matrices: Matrices, taken: set[int]) -> list[Tens
         ]
         return [each for each in own if matrices.fit(each.value)] or parameters
     return []
+
+
+def _parts_of(module: nn.Module) -> list[int]:
+    return list(map(id, module.modules()))
 
 
 def _likeness(found: Found, places: Iterable[TensorPlace], matrices: Matrices) -> tuple[int, bool]:

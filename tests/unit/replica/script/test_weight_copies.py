@@ -193,57 +193,66 @@ def test_a_copy_in_the_state_travels_once(entry):
 
 
 WITH_COUNTS = """
-import time, numpy as np, torch, elastic_train, helper
+import numpy as np, torch, elastic_train, helper
 from types import SimpleNamespace
 model = torch.nn.Linear(3, 2)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
-total, count, lowest, logged, opened, began = torch.zeros(2, 3), 0, None, 0, False, 0.0
+total, constant, count, lowest, path = torch.zeros(2, 3), torch.ones(2, 3), 0, 9, None
+logged = opened = deadline = unused = 0
 trainer = SimpleNamespace(optimizer=optimizer, mean=torch.zeros(2, 3), updates=0, batches=0)
 with elastic_train.join(model, optimizer, steps=4) as run:
     for batch in run.batches(torch.ones(10, 3), 2):
         (loss := model(batch).mean()).backward()
-        logged += 1 if stored is None else 0
-        trainer.batches += 1 if stored is None else 0
-        if not opened:
+        if opened == 0:
             print("opening")
         if run.step(loss) and stored is None:
             helper.update(model)
             total += 1
             trainer.mean += 1
+            print(1 / (1 + count + opened + trainer.updates))
             trainer.updates += 1
-            count, lowest, opened = count + 1, np.float64(0.5), True
-            began = time.monotonic()
-            results["stored"] = run._loop._state.export() if run.step_number == 4 else None
+            trainer.batches += 1
+            count += 1
+            logged += 1
+            opened += 1
+            if (score := np.float64(1 / run.step_number)) < lowest - 0.01:
+                lowest, path = score, f"{total[0, 0]}.pt"
+            if run.step_number > deadline:
+                deadline = run.step_number + total.dim()
+            if constant is not None:
+                unused += 1
+                print(constant / unused)
+            results["stored"] = run._loop._state.export()
         elif run.step_number == 4:
             run._loop._state.load(stored)
-results["with a copy"] = (count, lowest, trainer.updates, helper.calls, helper.shadow[0, 0])
-results["others"] = (logged, trainer.batches, opened, began)
+results["with a copy"] = (count, lowest, path, trainer.updates, helper.calls, helper.shadow[0, 0])
+results["others"] = (logged, opened, deadline, unused, trainer.batches, helper.is_used)
 """
 HELPER = """
 import torch
-shadow, calls = torch.zeros(2, 3), 0
+shadow, calls, is_used = torch.zeros(2, 3), 0, False
 def update(model):
-    global calls
+    global calls, is_used
     calls += 1
-    shadow.add_(1)
+    is_used = True
+    shadow.add_(calls / calls)
 """
 
 
-@pytest.mark.parametrize("is_in_function", [False, True])
-def test_the_numbers_that_change_with_a_copy_travel_with_it(is_in_function, tmp_path, monkeypatch):
-    text = f"def main():{textwrap.indent(WITH_COUNTS, '    ')}main()" if is_in_function else WITH_COUNTS
+@pytest.mark.parametrize("top", ["if __name__ == '__main__':{}", "def main():{}main()"])
+def test_only_the_numbers_that_belong_to_a_changed_copy_travel_with_it(top, tmp_path, monkeypatch):
+    text = top.format(textwrap.indent(WITH_COUNTS, "    "))
     (script := tmp_path / "train.py").write_text(text)
     (tmp_path / "helper.py").write_text(HELPER)
     monkeypatch.syspath_prepend(tmp_path)
     results = {}
     for _ in ("first start", "restart"):
-        exec(
-            compile(text, script, "exec"), {"__name__": "__main__", "results": results, "stored": results.get("stored")}
-        )
+        names = {"__name__": "__main__", "results": results, "stored": results.get("stored")}
+        exec(compile(text, script, "exec"), names)
         del sys.modules["helper"]
 
-    assert results["with a copy"] == (4, 0.5, 4, 4, 4)
-    assert results["others"] == (0, 0, False, 0.0)
+    assert results["with a copy"] == (4, 0.25, "4.0.pt", 4, 4, 4)
+    assert not any(results["others"])
 
 
 def test_a_load_does_not_write_into_data_that_an_attribute_has_named():
