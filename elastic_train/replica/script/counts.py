@@ -100,6 +100,11 @@ def _changed_with(name: str, tree: ast.Module) -> set[str]:
     """
     nodes = list(ast.walk(tree))
     divisors = {each for node in nodes for part in _divisors_in(node, name) for each in _names_in(part)}
+    quotients = [
+        (_names_in(node.left), _names_in(node.right))
+        for node in nodes
+        if isinstance(node, ast.BinOp) and isinstance(node.op, ast.Div)
+    ]
     changed, switches = set[str](), set[str]()
     for block in (node for node in nodes if isinstance(node, ast.If | ast.FunctionDef)):
         test = getattr(block, "test", ast.Pass())
@@ -109,6 +114,8 @@ def _changed_with(name: str, tree: ast.Module) -> set[str]:
             assigned = dict(pair for line in block.body for pair in _assigned_by(line))
             counted = {_name_of(line.target) for line in block.body if isinstance(line, ast.AugAssign)}
             changed |= counted & divisors
+            # Or a mean of losses would be the sum since the restart over the count of the whole run.
+            changed |= counted & {each for top, bottom in quotients if bottom & counted for each in top}
             if _is_record(test, assigned):
                 changed |= assigned.keys()
     return changed - switches - {""}

@@ -198,7 +198,7 @@ from types import SimpleNamespace
 model = torch.nn.Linear(3, 2)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 total, constant, count, lowest, path = torch.zeros(2, 3), torch.ones(2, 3), 0, 9, None
-logged = opened = deadline = unused = 0
+losses = logged = opened = deadline = unused = 0
 trainer = SimpleNamespace(optimizer=optimizer, mean=torch.zeros(2, 3), updates=0, batches=0)
 with elastic_train.join(model, optimizer, steps=4) as run:
     for batch in run.batches(torch.ones(10, 3), 2):
@@ -213,6 +213,8 @@ with elastic_train.join(model, optimizer, steps=4) as run:
             trainer.updates += 1
             trainer.batches += 1
             count += 1
+            losses += 0.5
+            print(losses / count)
             logged += 1
             opened += 1
             if (score := np.float64(1 / run.step_number)) < lowest - 0.01:
@@ -225,7 +227,7 @@ with elastic_train.join(model, optimizer, steps=4) as run:
             results["stored"] = run._loop._state.export()
         elif run.step_number == 4:
             run._loop._state.load(stored)
-results["with a copy"] = (count, lowest, path, trainer.updates, helper.calls, helper.shadow[0, 0])
+results["with a copy"] = (count, losses, lowest, path, trainer.updates, helper.calls, helper.shadow[0, 0])
 results["others"] = (logged, opened, deadline, unused, trainer.batches, helper.is_used)
 """
 HELPER = """
@@ -251,7 +253,7 @@ def test_only_the_numbers_that_belong_to_a_changed_copy_travel_with_it(top, tmp_
         exec(compile(text, script, "exec"), names)
         del sys.modules["helper"]
 
-    assert results["with a copy"] == (4, 0.25, "4.0.pt", 4, 4, 4)
+    assert results["with a copy"] == (4, 2, 0.25, "4.0.pt", 4, 4, 4)
     assert not any(results["others"])
 
 
