@@ -48,9 +48,8 @@ class Counts:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         present = self._read()
-        self._write(
-            {name: first for name, first in self._first.items() if type(present.get(name)) in _PLAIN} | {**state}
-        )
+        first = {name: each for name, each in self._first.items() if type(present.get(name)) in _PLAIN}
+        self._write({**first, **state})
 
     def _numbers(self) -> dict[str, Any]:
         meant = {
@@ -65,11 +64,9 @@ class Counts:
 def counts_beside(copy: Found) -> dict[str, Counts]:
     """Return all of the copy's own object, and others that belong to it, by a name for the state."""
     frames = [each for each in script_frames() if not is_installed(each.f_code.co_filename)]
-    files = {each.f_code.co_filename for each in frames}
-    for owner in (copy.owner, sys.modules.get(type(copy.owner).__module__)):
-        files |= (
-            {file} if (file := str(attributes_of(owner).get("__file__") or "")) and not is_installed(file) else set()
-        )
+    modules = (copy.owner, sys.modules.get(type(copy.owner).__module__))
+    of_owner = filter(None, (str(attributes_of(each).get("__file__") or "") for each in modules))
+    files = {each.f_code.co_filename for each in frames} | {file for file in of_owner if not is_installed(file)}
     names = {copy.way()[0].path.rpartition(".")[2], copy.attribute} - {"self", ""}
     changed = {each for name in names for file in having(name, files) for each in _changed_with(name, tree_of(file))}
     owners = {} if copy.owner is None else {copy.path.rpartition(".")[0]: copy.owner}
@@ -122,6 +119,7 @@ def _changed_with(name: str, tree: ast.Module) -> set[str]:
 
 
 def _divisors_in(node: ast.AST, name: str) -> list[ast.expr]:
+    """Return what it divides by, or hands to the copy's update, which may do so."""
     match node:
         case ast.BinOp(_, ast.Div() | ast.Pow(), value) | ast.AugAssign(_, ast.Div(), value):
             return [value]

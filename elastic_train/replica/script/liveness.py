@@ -13,12 +13,7 @@ from types import FrameType
 
 from elastic_train.replica.script.running_source import files_with, having, tree_of
 from elastic_train.replica.script.source_walk import Line, Subject, may_be_read
-from elastic_train.replica.script.variables import (
-    OWN_TRAINER,
-    is_installed,
-    locals_of,
-    script_frames,
-)
+from elastic_train.replica.script.variables import OWN_TRAINER, is_installed, locals_of, script_frames
 
 
 def is_variable_live(name: str, key: str = "", function: str = "", *, is_in_closure: bool = False) -> bool:
