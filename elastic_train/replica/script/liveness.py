@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 from types import FrameType
 
 from elastic_train.replica.script.running_source import files_with, having, tree_of
-from elastic_train.replica.script.source_walk import Line, Subject, may_be_read
+from elastic_train.replica.script.source_walk import Line, Followed, may_be_read
 from elastic_train.replica.script.variables import OWN_TRAINER, is_installed, locals_of, script_frames
 
 
@@ -20,23 +20,23 @@ def is_variable_live(name: str, key: str = "", function: str = "", *, is_in_clos
     """Return it for one of the script's functions that have called this one, or of their files.
 
     Args:
-        key: as in ``Subject``.
+        key: as in ``Followed``.
         function: the one whose variable is meant, if several have that name.
         is_in_closure: whether it is the variable of a closure, whose function may have returned.
     """
-    subject, frames, function = Subject(name, key), script_frames(), "" if is_in_closure else function
+    followed, frames, function = Followed(name, key), script_frames(), "" if is_in_closure else function
     if is_in_closure and all(name not in each.f_code.co_cellvars for each in frames):
         return True
     owners = [each for each in frames if name in _own_names(each) and function in ("", each.f_code.co_name)]
     if not owners:
-        return _is_live(subject, [each for each in frames if name in each.f_globals and name not in _own_names(each)])
+        return _is_live(followed, [each for each in frames if name in each.f_globals and name not in _own_names(each)])
     inner = [each for each in frames[: frames.index(owners[0])] if name in each.f_code.co_freevars]
-    return _is_live(subject, [*inner, owners[0]], is_local=True)
+    return _is_live(followed, [*inner, owners[0]], is_local=True)
 
 
 def is_attribute_live(name: str, key: str, owner: str, kind: type) -> bool:
     """Return it for the object that the script calls ``owner``, as the script's files and its class use the name."""
-    subject = Subject(name, key, owner, [each.__name__ for each in kind.__mro__])
+    followed = Followed(name, key, owner, [each.__name__ for each in kind.__mro__])
     # A library may have a loop of its own that does not run, as transformers has.
     frames = [
         each
@@ -45,16 +45,16 @@ def is_attribute_live(name: str, key: str, owner: str, kind: type) -> bool:
         or not is_installed(each.f_code.co_filename)
         or having(name, [each.f_code.co_filename], as_attribute=True)
     ]
-    return _is_live(subject, frames, having(name, files_with(kind), as_attribute=True))
+    return _is_live(followed, frames, having(name, files_with(kind), as_attribute=True))
 
 
 def _is_live(
-    subject: Subject, frames: Sequence[FrameType], more: Iterable[str] = (), *, is_local: bool = False
+    followed: Followed, frames: Sequence[FrameType], more: Iterable[str] = (), *, is_local: bool = False
 ) -> bool:
     try:
         lines = list(map(_line_of, frames))
         scopes = [lines[-1].scope] if is_local else [*(line.nodes[0] for line in lines), *map(tree_of, more)]
-        return any(len(line.nodes) == 1 for line in lines) or may_be_read(subject, lines, scopes)
+        return any(len(line.nodes) == 1 for line in lines) or may_be_read(followed, lines, scopes)
     except RecursionError:
         return True
 

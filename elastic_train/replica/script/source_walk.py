@@ -26,7 +26,7 @@ _OF_ANY_MODULE = ("to", "train", "eval", "state_dict", "load_state_dict")
 """Methods that scripts call on so many objects that the name alone says nothing."""
 
 
-class Subject(NamedTuple):
+class Followed(NamedTuple):
     """A variable, or an attribute of any object."""
 
     name: str
@@ -51,10 +51,10 @@ class Line(NamedTuple):
         return next(each for each in reversed(self.nodes) if isinstance(each, _Function | ast.Module))
 
 
-def may_be_read(subject: Subject, lines: Sequence[Line], scopes: Iterable[ast.AST]) -> bool:
+def may_be_read(followed: Followed, lines: Sequence[Line], scopes: Iterable[ast.AST]) -> bool:
     """Return whether the rest of those functions may read it, or a function in the ``scopes`` that is called unseen."""
     try:
-        _Walk(subject, scopes).go_on_from(lines)
+        _Walk(followed, scopes).go_on_from(lines)
     except _ReadError:
         return True
     return False
@@ -65,9 +65,9 @@ class _ReadError(Exception):
 
 
 class _Walk:
-    def __init__(self, subject: Subject, scopes: Iterable[ast.AST]) -> None:
-        self._name, self._key, self._owner, classes = subject
-        self._is_attribute = subject.owner is not None
+    def __init__(self, followed: Followed, scopes: Iterable[ast.AST]) -> None:
+        self._name, self._key, self._owner, classes = followed
+        self._is_attribute = followed.owner is not None
         scopes = list(dict.fromkeys(scopes))
         self._nodes = [node for scope in scopes for node in ast.walk(scope)]
         in_source = [node for node in self._nodes if isinstance(node, ast.ClassDef)]

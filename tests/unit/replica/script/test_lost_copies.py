@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 from elastic_train.config import ConfigError
-from elastic_train.replica.script import lost_copies
+from elastic_train.replica.script import lost_copies, running_source
 from elastic_train.replica.script.guards import Guards
 from elastic_train.replica.script.lost_copies import LostCopies
 from elastic_train.replica.script.matrices import Matrices, is_averaged
@@ -316,6 +316,8 @@ def problem_in(tmp_path, monkeypatch):
     after_step = Guards.after_step
     monkeypatch.setattr(Guards, "after_step", lambda self, **given: after_step(self, **given | {"is_alone": False}))
     monkeypatch.setattr(lost_copies, "_TIME_PER_SEARCH", 0)
+    # Other tests' modules are none of the script's.
+    monkeypatch.setattr(running_source, "is_installed", lambda file: not file.startswith(str(tmp_path)))
 
     def run(text):
         (script := tmp_path / "train.py").write_text(text)
