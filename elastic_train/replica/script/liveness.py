@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 from types import FrameType
 
 from elastic_train.replica.script.running_source import files_with, having, tree_of
-from elastic_train.replica.script.source_walk import Line, Followed, may_be_read
+from elastic_train.replica.script.source_walk import Followed, Line, may_be_read
 from elastic_train.replica.script.variables import OWN_TRAINER, is_installed, locals_of, script_frames
 
 
