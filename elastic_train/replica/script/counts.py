@@ -16,6 +16,7 @@ import torch
 from torch import nn
 
 from elastic_train.replica.script.running_source import having, tree_of
+from elastic_train.replica.script.source_walk import name_of
 from elastic_train.replica.script.variables import (
     Found,
     assign_locals,
@@ -106,10 +107,10 @@ def _changed_with(name: str, tree: ast.Module) -> set[str]:
     for block in (node for node in nodes if isinstance(node, ast.If | ast.FunctionDef)):
         test = getattr(block, "test", ast.Pass())
         if name not in _names_in(block):
-            switches.update(_name_of(side) for pair in _compared_in(test, ast.Eq) for side in pair)
+            switches.update(name_of(side) for pair in _compared_in(test, ast.Eq) for side in pair)
         elif "__name__" not in _names_in(test):
             assigned = dict(pair for line in block.body for pair in _assigned_by(line))
-            counted = {_name_of(line.target) for line in block.body if isinstance(line, ast.AugAssign)}
+            counted = {name_of(line.target) for line in block.body if isinstance(line, ast.AugAssign)}
             changed |= counted & divisors
             # Or a mean of losses would be the sum since the restart over the count of the whole run.
             changed |= counted & {each for top, bottom in quotients if bottom & counted for each in top}
@@ -123,9 +124,9 @@ def _divisors_in(node: ast.AST, name: str) -> list[ast.expr]:
     match node:
         case ast.BinOp(_, ast.Div() | ast.Pow(), value) | ast.AugAssign(_, ast.Div(), value):
             return [value]
-        case ast.Call(function, given) if _name_of(function) in ("div", "div_") or name in _names_in(function):
+        case ast.Call(function, given) if name_of(function) in ("div", "div_") or name in _names_in(function):
             return given
-        case ast.Call(_, given) if name in map(_name_of, given):
+        case ast.Call(_, given) if name in map(name_of, given):
             return given
     return []
 
@@ -134,7 +135,7 @@ def _is_record(test: ast.AST, assigned: Mapping[str, ast.expr]) -> bool:
     """Return whether a block is like ``if loss < lowest - margin: lowest = loss``."""
     for pair in _compared_in(test, ast.Lt | ast.LtE | ast.Gt | ast.GtE):
         for old, new in (pair, pair[::-1]):
-            value = assigned.get(_name_of(getattr(old, "left", old)))
+            value = assigned.get(name_of(getattr(old, "left", old)))
             if value is not None and ast.unparse(getattr(new, "target", new)) in ast.unparse(value):
                 return not isinstance(value, ast.BinOp)
     return False
@@ -149,15 +150,8 @@ def _assigned_by(line: ast.stmt) -> Iterator[tuple[str, ast.expr]]:
     if isinstance(line, ast.Assign):
         for target in line.targets:
             pairs = zip(getattr(target, "elts", [target]), getattr(line.value, "elts", [line.value]), strict=False)
-            yield from ((_name_of(each), value) for each, value in pairs)
+            yield from ((name_of(each), value) for each, value in pairs)
 
 
 def _names_in(node: ast.AST) -> set[str]:
-    return set(map(_name_of, ast.walk(node)))
-
-
-def _name_of(node: ast.AST) -> str:
-    match node:
-        case ast.Name(name) | ast.Attribute(_, name):
-            return name
-    return ""
+    return set(map(name_of, ast.walk(node)))

@@ -60,6 +60,14 @@ def may_be_read(followed: Followed, lines: Sequence[Line], scopes: Iterable[ast.
     return False
 
 
+def name_of(node: ast.AST) -> str:
+    """Return that of a variable or an attribute; empty for anything else."""
+    match node:
+        case ast.Name(name) | ast.Attribute(_, name):
+            return name
+    return ""
+
+
 class _ReadError(Exception):
     """Ends a walk."""
 
@@ -160,7 +168,7 @@ class _Walk:
                     return ways
                 return self._call_all(name, ways, is_method=isinstance(function, ast.Attribute))
             case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.Lambda():
-                if node in self._functions.get(_name_of(node), ()):
+                if node in self._functions.get(_function_name(node), ()):
                     self._call(node, ways)
                 return ways
         return self._past_parts(node, ways)
@@ -255,10 +263,7 @@ class _Walk:
         return self._is_meant(node) or (isinstance(node, ast.Constant) and node.value == self._name)
 
     def _is_owner(self, node: ast.AST) -> bool:
-        match node:
-            case ast.Name(name) | ast.Attribute(_, name):
-                return self._is_attribute and name in (self._owner, "self") and node not in self._other_selves
-        return False
+        return self._is_attribute and name_of(node) in (self._owner, "self") and node not in self._other_selves
 
     def _is_meant(self, node: ast.AST) -> bool:
         match node:
@@ -281,7 +286,7 @@ class _Walk:
                     callers[name].append(function)
         concerned: dict[str, list[_Function]] = {}
         while unseen:
-            name = _name_of(function := unseen.pop())
+            name = _function_name(function := unseen.pop())
             if function not in concerned.setdefault(name, []):
                 concerned[name].append(function)
                 unseen += callers.pop(name, [])
@@ -332,12 +337,10 @@ def _callee(call: ast.Call) -> str:
     match call.func:
         case ast.Attribute(ast.Call(ast.Name("super"))):
             return ""
-        case ast.Name(name) | ast.Attribute(_, name):
-            return name
-    return ""
+    return name_of(call.func)
 
 
-def _name_of(function: _Function) -> str:
+def _function_name(function: _Function) -> str:
     return getattr(function, "name", "")
 
 
