@@ -155,6 +155,7 @@ class ScriptLoop:
             is_new = self._take_pass(loss, weight)
             if not (is_new or self._is_warming_up):
                 self._guards.once_a_step.watch(self.step_number)
+                self._guards.remembered.has_made_no_step = True
         tell_accelerate(ends_step=is_new)
         return is_new
 
@@ -267,8 +268,14 @@ class ScriptLoop:
             state_with({}),
             self._group,
             data=() if given is None else (given.dataset, given.loader),
+            evaluate=self._evaluate if thread and thread.services.incarnation.config.validation.enable else None,
+            is_alone=thread is None,
         )
         state.add_copies(self._guards.copies)
+        state.add_remembered(remembered := self._guards.remembered)
+        # Such a run could not be resumed with further entries in its state.
+        if remembered.refusal and not self._is_of_release_0_4:
+            raise ConfigError(remembered.refusal)
         if thread is None:
             self._alone = LoopAlone(parts, self._group.rank)
             return parts
@@ -283,6 +290,11 @@ class ScriptLoop:
         parts.first_step = thread.first_step
         evaluate = self._evaluate and self._evaluate_as_the_script
         self._trainer = ScriptTrainer(thread.services, self._group, self._model, parts, state, evaluate)
+        if remembered.refusal:
+            self._trainer.note(f"warning: {remembered.refusal}")
+        if remembered.names:
+            names = ", ".join(f"`{name}`" for name in remembered.names)
+            self._trainer.note(f"the script's result depends on {names}, which the run carries as if in `state`")
         if self._own_length not in (None, self._length):
             self._trainer.note(f"--training.steps {self._length} replaces the script's own {self._own_length} steps")
         return parts
@@ -370,6 +382,7 @@ class ScriptLoop:
 
     def _lend(self, batch: Any) -> Iterator[Any]:
         tell_accelerate(ends_step=True)
+        self._guards.remembered.begin_batch()
         try:
             with self._guards.other_optimizers.in_the_script():
                 yield batch
@@ -433,10 +446,11 @@ class ScriptLoop:
         assert self._parts is not None
         assert self._state is not None
         self._guards.once_a_step.settle(self.step_number)
+        self._guards.remembered.end_batch(self._parts.passes)
         if not self._has_stepped:
             return
         self._parts.after_step()
-        of_guards = self._guards.after_step(is_alone=self._trainer is None, is_last=self.step_number == self.steps)
+        of_guards = self._guards.after_step(steps_left=(self.steps or 0) - self.step_number)
         if problem := self._state.find_problem() or self._parts.problem or of_guards:
             if self._trainer is None:
                 raise ConfigError(problem)
@@ -480,7 +494,7 @@ class ScriptLoop:
                 # The samples of a later stage have the same names.
                 read_monitor.current().skipped = frozenset()
             self._parts.end()
-        self._guards.copies.release()
+        self._guards.release()
         if self._alone is not None and self._evaluate is not None:
             run_evaluation(self._model, self._evaluate)
         # A later stage may begin with new layers, which must be the same in all replicas and after each restart.

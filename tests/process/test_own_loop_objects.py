@@ -71,9 +71,10 @@ STEPS_AFTER_EACH_BATCH = """
     total = torch.zeros(1, 2, dtype=torch.float64)
     try:
         with elastic_train.join(model, optimizer, state={"schedule": schedule, "total": total}) as run:
-            for count, _ in enumerate(run.batches(range(50), 2)):
+            rates = (0.99**count for count in range(1_000_000))
+            for _ in run.batches(range(50), 2):
                 if sys.argv[1:]:
-                    optimizer.param_groups[0]["lr"] = 0.99**count
+                    optimizer.param_groups[0]["lr"] = next(rates)
                 (loss := -model.weight.sum()).backward()
                 run.step(loss)
                 schedule.step()
@@ -292,6 +293,69 @@ def test_the_best_weights_in_the_state_outlast_a_kill_and_a_resume(launch, tmp_p
     _, resumed = through_a_kill_and_a_resume(launch, str(script), layout, step_s=0.02, further_steps=1)
 
     assert [event["text"] for event in named(resumed, "script_printed")] == ["3.0"]
+
+
+REMEMBERS_IN_VARIABLES = """
+    import math, sys, torch, elastic_train
+    def main():
+        model = torch.nn.Linear(2, 1, bias=False, dtype=torch.float64)
+        torch.nn.init.zeros_(model.weight)
+        lowest, batches = math.inf, 0
+        with elastic_train.join(model, torch.optim.SGD(model.parameters(), 1.0)) as run:
+            for _ in run.batches(range(50), 2):
+                batches += 1
+                (loss := -model.weight.sum() * batches).backward()
+                if run.step(loss) and (held_out := abs(model.weight[0, 0].item() - 3)) < lowest:
+                    lowest, best_step = held_out, run.step_number
+                    if run.is_first:
+                        torch.save(model.state_dict(), sys.argv[1])
+        print(best_step, model.weight[0, 0].item())
+    main()
+"""
+
+
+@pytest.mark.slow
+def test_the_lowest_loss_and_a_count_in_plain_variables_outlast_a_kill_and_a_resume(launch, tmp_path):
+    (script := tmp_path / "train.py").write_text(textwrap.dedent(REMEMBERS_IN_VARIABLES))
+    layout, best = {"training.steps": 100_000, "orchestrator.replicas": 2}, tmp_path / "best.pt"
+    run, resumed = through_a_kill_and_a_resume(
+        launch, str(script), layout, step_s=0.02, further_steps=2, arguments=(str(best),)
+    )
+
+    steps = named(run, "checkpoint_saved")[-1]["inner_step"] + 2
+    assert [event["text"] for event in named(resumed, "script_printed")] == [f"2 {steps * (steps + 1) / 2}"]
+    assert torch.load(best)["weight"].tolist() == [[3.0, 3.0]]
+    assert any("`batches`, `best_step`, `lowest`" in event["text"] for event in named(run, "note"))
+
+
+@pytest.mark.slow
+def test_a_lowest_loss_that_only_one_replica_knows_is_refused_before_the_first_step(launch, tmp_path):
+    source = REMEMBERS_IN_VARIABLES.replace("run.step(loss) and", "run.step(loss) and run.is_first and")
+    (script := tmp_path / "train.py").write_text(textwrap.dedent(source))
+    run = launch(str(script), "--orchestrator.replicas", "2", arguments=(str(tmp_path / "best.pt"),))
+
+    assert run.wait(END_S) == 2, run.tail()
+    assert "needs `lowest` for the weights that it saves" in run.tail()
+    assert not (tmp_path / "best.pt").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("averaging", ["gradients", "updates"])
+def test_a_copy_of_the_last_step_but_one_ends_the_run(launch, tmp_path, averaging):
+    (script := tmp_path / "train.py").write_text(textwrap.dedent(KEEPS_THE_BEST))
+    run = launch(
+        str(script),
+        *as_flags(
+            {
+                "training.steps": 11,
+                "diloco.averaging": averaging,
+                "diloco.sync_every": 1 if averaging == "gradients" else 11,
+            }
+        ),
+    )
+
+    assert run.wait(END_S) == 2, run.tail()
+    assert "in `best`" in run.tail()
 
 
 GATHERS_SNAPSHOTS = """

@@ -23,6 +23,9 @@
 - ``weight_copies``: the EMAs and other copies of its weights that it has left out of its state
 - ``counts``: the numbers that belong to such a copy
 - ``lost_copies``: notices such copies that cannot be carried
+- ``remembered``: its other variables on which the result depends, such as a count or the lowest loss
+- ``dependence``: follows a round of its loop to find those
+- ``scopes``: tells what the names in its source stand for
 - ``liveness``: tells whether it may still read a variable
 - ``source_walk``: follows a name through its source for that
 - ``running_source``: reads that source

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Container, Iterable
 from typing import Any
 
@@ -12,6 +13,7 @@ from elastic_train.replica.script.lost_copies import LostCopies
 from elastic_train.replica.script.matrices import Matrices
 from elastic_train.replica.script.once_a_step import OnceAStep
 from elastic_train.replica.script.other_optimizers import OtherOptimizers
+from elastic_train.replica.script.remembered import Remembered, find_remembered
 from elastic_train.replica.script.state import ScriptState
 from elastic_train.replica.script.step import ScriptStep
 from elastic_train.replica.script.variables import Found, reached_from, script_variables
@@ -31,43 +33,71 @@ class Guards:
         group: ReplicaGroup,
         *,
         data: Iterable[Any],
+        evaluate: Any,
+        is_alone: bool,
     ) -> None:
         """
         Args:
             entries: the script's ``state``.
             own: of those alone, without the run's part.
             data: the objects that ``run.batches`` has got.
+            evaluate: the script's, if the run calls it.
+            is_alone: whether the script has no peers and no restarts.
         """
         self._model, self._parts, self._entries, self._own = model, parts, entries, own
-        self._known = [*parts.optimizers, *data]
+        self._data, self._is_alone = list(data), is_alone
         # Otherwise FSDP may show parameters that it has gathered, which would count as a copy.
         reshard(model)
         matrices, in_state = Matrices(parts.model), self._in_state()
-        objects = reached_from(self._variables(), [*self._known, *in_state])
+        objects = reached_from(self._variables(), [*self._data, *in_state])
         self.copies = WeightCopies(objects, matrices, [*self._trained(), *self._carried()], group)
         own.add_copies(self.copies)
         self.once_a_step = OnceAStep(parts, own, self.copies, matrices, group)
         self.other_optimizers = OtherOptimizers()
         self._lost = LostCopies(matrices, self._not_carried, self._trained, self._carried, group)
-        self._lost.note_beginning(reached_from(self._variables(), self._known))
+        self.remembered = Remembered()
+        if not is_alone:
+            self._lost.note_beginning(reached_from(self._variables(), self._data))
+            self.remembered = self._find_remembered(evaluate, in_state)
 
-    def after_step(self, *, is_alone: bool, is_last: bool) -> str:
-        """Return why the run cannot go on; empty if it can. A script that is alone has no peers and no restarts."""
+    def after_step(self, *, steps_left: int) -> str:
+        """Return why the run cannot go on; empty if it can."""
         self.copies.look()
-        if is_alone:
+        if self._is_alone:
             return self.once_a_step.problem
-        self._lost.look(is_last=is_last)
+        # A copy that is first seen after the last step is then known to be of that step.
+        self._lost.look(is_due=steps_left <= 1)
         return self.once_a_step.problem or self.other_optimizers.problem or self._lost.problem
+
+    def release(self) -> None:
+        """After the loop: let the script free its objects."""
+        self.copies.release()
+        self.remembered.release()
+
+    def _find_remembered(self, evaluate: Any, in_state: list[Any]) -> Remembered:
+        optimizers = list(self._parts.optimizers)
+        groups = [group for each in optimizers for group in each.param_groups]
+        copies = self.copies.all_present()
+        stepped = [each for each in in_state if not isinstance(each, dict | list | tuple | deque)]
+        parts = [*self._model.modules(), *optimizers, *groups, *stepped, *copies, *self._data]
+        carried = [*groups, *in_state, *copies, *self._data, *self._trained()]
+        return find_remembered(
+            evaluate, *({id(each) for each in objects if each is not None} for objects in (parts, carried))
+        )
 
     def _variables(self) -> dict[str, Any]:
         hooks = [[*each._optimizer_step_post_hooks.values()] for each in self._parts.optimizers]
         return script_variables() | {"the optimizers' hooks": hooks}
 
     def _in_state(self) -> list[Any]:
-        return [each.value for each in reached_from({"state": self._entries}, [*self._known, self._model])]
+        return [
+            each.value
+            for each in reached_from({"state": self._entries}, [*self._parts.optimizers, *self._data, self._model])
+        ]
 
     def _not_carried(self, without: Container[str]) -> list[Found]:
-        return reached_from(self._variables(), [*self._known, *self._in_state(), *self.copies.present()], without)
+        carried = [*self._in_state(), *self.copies.present(), *self.remembered.values().values()]
+        return reached_from(self._variables(), [*self._data, *carried], without)
 
     def _trained(self) -> list[Any]:
         # FSDP may show other parameters, which it has gathered.

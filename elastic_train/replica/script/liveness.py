@@ -52,7 +52,7 @@ def _is_live(
     followed: Followed, frames: Sequence[FrameType], more: Iterable[str] = (), *, is_local: bool = False
 ) -> bool:
     try:
-        lines = list(map(_line_of, frames))
+        lines = list(map(line_of, frames))
         scopes = [lines[-1].scope] if is_local else [*(line.nodes[0] for line in lines), *map(tree_of, more)]
         return any(len(line.nodes) == 1 for line in lines) or may_be_read(followed, lines, scopes)
     except RecursionError:
@@ -64,7 +64,7 @@ def _own_names(frame: FrameType) -> tuple[str, ...]:
     return code.co_varnames + code.co_cellvars if code.co_flags & inspect.CO_OPTIMIZED else ()
 
 
-def _line_of(frame: FrameType) -> Line:
+def line_of(frame: FrameType) -> Line:
     nodes: list[ast.AST] = [tree_of(frame.f_code.co_filename)]
     while True:
         parts = [each for part in ast.iter_child_nodes(nodes[-1]) for each in _statements(part)]

@@ -6,9 +6,11 @@ in their variables. So only those count that the script may still read, in a lat
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Iterator
-from contextlib import contextmanager, nullcontext
+import zlib
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from functools import cache
+from io import BytesIO
 from itertools import islice
 from typing import NamedTuple
 
@@ -27,6 +29,8 @@ _TIME_PER_SEARCH = 200
 _FREE_S = 0.25
 """What the first searches may take beyond that, so that most slips show within the first steps."""
 _MOST_TENSORS = 256
+_HEAD_BYTES, _MARKS_OF_TENSORS = 1 << 12, (b"torch._utils", b"data_offsets")
+"""What the beginning of a pickle and of safetensors has."""
 _REMEDY = (
     "which a restarted replica would lack: if they serve only one step, `del` them after their use. Otherwise make "
     "them before the loop and change them in place, or keep them in a dict in `state`, and start a new run"
@@ -46,11 +50,15 @@ class _Name(NamedTuple):
     def is_live(self) -> bool:
         found = self.found
         if found.outer and found.attribute:
-            return is_attribute_live(
-                found.attribute, self.key, found.outer.path.rpartition(".")[2], type(found.outer.value)
-            )
+            owner = found.outer.value
+            kind = owner if issubclass(type(owner), type) else type(owner)
+            return is_attribute_live(found.attribute, self.key, found.outer.path.rpartition(".")[2], kind)
         function, _, name = found.path.rpartition("().")
         return is_variable_live(name, self.key, function, is_in_closure=found.outer is not None)
+
+
+_Suspect = tuple[_Name, "Numbers | None"]
+"""With one of its matrices; None for tensors that were saved as bytes."""
 
 
 class LostCopies:
@@ -59,7 +67,7 @@ class LostCopies:
     def __init__(
         self,
         matrices: Matrices,
-        objects: Callable[[Container[str]], Iterable[Found]],
+        objects: Callable[[Container[str]], Sequence[Found]],
         own: Callable[[], Iterable[object]],
         carried: Callable[[], Iterable[Numbers]],
         group: ReplicaGroup,
@@ -76,6 +84,7 @@ class LostCopies:
         self._first_memory: set[int] = set()
         self._first_numbers: set[bytes] = set()
         """A script may move a reference to the host and back."""
+        self._first_saves: set[tuple[str, int]] = set()
         self._is_live: dict[str, bool] = {}
         self._numbers: dict[str, bytes] = {}
         """By path: the samples of the last search."""
@@ -83,7 +92,7 @@ class LostCopies:
         self.problem = ""
         """Why the run cannot go on; empty if it can."""
 
-    def note_beginning(self, objects: Iterable[Found]) -> None:
+    def note_beginning(self, objects: Sequence[Found]) -> None:
         """Take all of the script's objects before the loop."""
         keep_sources()
         for found, places in self._with_places(objects):
@@ -93,19 +102,22 @@ class LostCopies:
                 each.path: some_numbers([self._matrices.sample_of(each.value)]) for each in spread(places)
             }
         self._first_numbers = set(self._numbers.values())
+        self._first_saves = {(found.path, digest) for found, digest in _saves_in(objects)}
         self._next_at = runtime.monotonic() - _TIME_PER_SEARCH * _FREE_S
 
-    def look(self, *, is_last: bool = False) -> None:
+    def look(self, *, is_due: bool = False) -> None:
         """All ranks call it after the script's lines that follow a step."""
-        suspects = self._search() if is_last or runtime.monotonic() >= self._next_at else []
+        suspects = self._search() if is_due or runtime.monotonic() >= self._next_at else []
         # A `state_dict` may run collectives.
         if self._group.any(bool(suspects)):
             with self._timed() if suspects else nullcontext():
                 carried = list(filter(is_plain_float, self._carried()))
-                if lost := [name.path for name, value in suspects if not _is_among(value, carried)]:
-                    self.problem = f"the script's loop keeps tensors like the weights in `{min(lost)}`, {_REMEDY}"
+                lost = [name.path for name, value in suspects if value is None or not _is_among(value, carried)]
+            # Only rank 0 can end the loop.
+            if names := self._group.gather_names(lost):
+                self.problem = f"the script's loop keeps tensors like the weights in `{min(names)}`, {_REMEDY}"
 
-    def _search(self) -> list[tuple[_Name, Numbers]]:
+    def _search(self) -> list[_Suspect]:
         """Return the live ones of ``_suspects``."""
         while True:
             with self._timed():
@@ -119,21 +131,24 @@ class LostCopies:
                 self._numbers = numbers
                 return suspects
 
-    def _suspects(self) -> tuple[list[tuple[_Name, Numbers]], dict[str, bytes]]:
+    def _suspects(self) -> tuple[list[_Suspect], dict[str, bytes]]:
         """Return the new matrices that are near the weights or change like them, and the samples of all by path."""
-        weights, suspects, samples = cache(self._matrices.samples), [], {}
+        weights, samples = cache(self._matrices.samples), {}
         dead = {path for path, is_live in self._is_live.items() if not is_live}
-        for found, place, is_of_several in islice(self._matrices_in(self._objects(dead)), _MOST_TENSORS):
-            name, path = self._name_of(found, place), place.path
+        objects = self._objects(dead)
+        saves = (found for found, digest in _saves_in(objects) if (found.path, digest) not in self._first_saves)
+        suspects: list[_Suspect] = [(self._name_of(found, found.path), None) for found in saves]
+        for found, place, is_of_several in islice(self._matrices_in(objects), _MOST_TENSORS):
+            name, path = self._name_of(found, place.path), place.path
             numbers = self._matrices.sample_of(place.value)
             samples[path] = some_numbers([numbers])
             has_changed = samples[path] != self._numbers.get(path, samples[path])
             has_new_memory = memory_of(place.value) not in self._first_memory
             is_new = (has_changed or has_new_memory) and samples[path] not in self._first_numbers
             is_suspect = (has_changed and is_of_several) or (is_new and is_near(numbers, weights(place.value.shape)))
-            if is_suspect and name.path not in dead:
+            if is_suspect:
                 suspects.append((name, place.value))
-        return suspects, samples
+        return [each for each in suspects if each[0].path not in dead], samples
 
     @contextmanager
     def _timed(self) -> Iterator[None]:
@@ -141,12 +156,12 @@ class LostCopies:
         yield
         self._next_at += _TIME_PER_SEARCH * (runtime.monotonic() - began)
 
-    def _name_of(self, found: Found, place: TensorPlace) -> _Name:
+    def _name_of(self, found: Found, path: str) -> _Name:
         """Return the first on the way to a tensor that has another object than before the loop, or else the last."""
         way = found.way()
         first_new = next((each for each in way if id(each.value) not in self._first_objects), found)
         named = next(each for each in reversed(way[: len(first_new.way())]) if not each.is_entry)
-        rest = place.path[len(named.path) :]
+        rest = path[len(named.path) :]
         is_entry = id(named.value) in self._first_objects and rest.startswith("['")
         return _Name(named, rest[: rest.index("]") + 1] if is_entry else "")
 
@@ -161,6 +176,16 @@ class LostCopies:
         for found in objects:
             fitting = (each for each in places_in(found) if self._matrices.fit(each.value) and each.value.itemsize > 1)
             yield found, [each for each in fitting if memory_of(each.value) not in own]
+
+
+def _saves_in(objects: Iterable[Found]) -> Iterator[tuple[Found, int]]:
+    """Yield the bytes into which tensors were saved, each with a hash of some."""
+    for found in objects:
+        # A closed one raises.
+        with suppress(ValueError):
+            content = found.value.getvalue() if type(found.value) is BytesIO else found.value
+            if type(content) in (bytes, bytearray) and any(each in content[:_HEAD_BYTES] for each in _MARKS_OF_TENSORS):
+                yield found, zlib.crc32(content[:: 1 + len(content) // _HEAD_BYTES])
 
 
 def _is_among(value: Numbers, carried: Iterable[Numbers]) -> bool:

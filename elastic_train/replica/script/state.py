@@ -20,6 +20,7 @@ from elastic_train import runtime
 from elastic_train.config import ConfigError
 from elastic_train.data import read_monitor
 from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.replica.script.remembered import Remembered
 from elastic_train.replica.script.state_encoding import (
     MISSING,
     FirstValues,
@@ -40,6 +41,7 @@ _ENTRIES = "<entries>"
 """In the JSON: the names that the state began with, and the keys that ``entries`` has now."""
 _COPY = "variable "
 """Begins the name of one of the ``WeightCopies``."""
+_REMEMBERED = "remembered "
 _TIME_PER_CHECK = 200
 """The training between two searches for problems takes this many times as long as a search."""
 
@@ -86,6 +88,7 @@ class ScriptState:
         self._shared = shared
         self._group = group
         self._copies: WeightCopies | None = None
+        self._remembered = Remembered()
         self._before_export = before_export
         self._first_names = list(self._named())
         for name, value in self._named().items():
@@ -106,6 +109,12 @@ class ScriptState:
         """Carry each once it has changed, here or in a state that is loaded. Call it before the loop."""
         self._copies, self._beginning.is_complete = copies, False
         self._encode(copies.objects)
+        self._beginning.is_complete = True
+
+    def add_remembered(self, remembered: Remembered) -> None:
+        """Carry those variables. Call it before the loop."""
+        self._remembered, self._beginning.is_complete = remembered, False
+        self._encode()
         self._beginning.is_complete = True
 
     def tensors(self) -> dict[str, torch.Tensor]:
@@ -201,6 +210,8 @@ class ScriptState:
         for name in content:
             if name.startswith(_COPY) and name not in without:
                 self._load_copy(name.removeprefix(_COPY), partial(load, name))
+            elif name.startswith(_REMEMBERED):
+                self._remembered.load(name.removeprefix(_REMEMBERED), partial(load, name))
 
     def _load_copy(self, variable: str, load: Callable[[Any], Any]) -> None:
         note = read_monitor.current().note
@@ -225,6 +236,11 @@ class ScriptState:
         if len(keys) < len(self._entries):
             encoder.problems.append("a key of the state is no string: give each entry a name")
         problems = len(encoder.problems)
+        for path, value in self._remembered.values().items():
+            content[_REMEMBERED + path] = encoder.encode(value, _REMEMBERED + path)
+            if encoder.problems[problems:]:
+                encoder.problems[problems:] = [self._remembered.why_not_carried(path)]
+                problems += 1
         if self._copies is not None:
             objects = self._copies.objects
             for name in dict.fromkeys(self._copies.travelling() if copies is None else copies):

@@ -13,6 +13,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from functools import cache, reduce
+from io import BytesIO
 from itertools import islice
 from types import FrameType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
@@ -29,6 +30,9 @@ _OWN_PACKAGE, OWN_TRAINER = "elastic_train.", "elastic_train.api.trainer"
 _STANDARD_LIBRARY = sysconfig.get_path("stdlib")
 _OF_THREADS = ("threading", "queue", "concurrent")
 """What their objects hold is on its way, as to a file."""
+_OF_TORCH = {*vars(nn.Module()), "state", "param_groups", "defaults"}
+"""The attributes of every module and optimizer."""
+_OF_COPIES = (dict, list, tuple, deque, bytes, BytesIO, torch.Tensor, nn.Module)
 
 
 class Found(NamedTuple):
@@ -162,14 +166,22 @@ def places_in(found: Found) -> list[TensorPlace]:
 def _is_of_interest(value: Any) -> bool:
     """Only the type is asked, since a lazy proxy would load its object for any other question."""
     kind = type(value)
-    if kind in (FunctionType, MethodType):
-        return kind is MethodType or (bool(value.__closure__) and not is_own_module(value.__module__))
+    if kind is FunctionType:
+        return bool(value.__closure__ or vars(value)) and not is_own_module(value.__module__)
+    if kind in (MethodType, bytes, bytearray):
+        return True
+    if issubclass(kind, type):
+        return _is_of_script(value)
     is_proxy = any("__class__" in vars(each) for each in kind.__mro__[:-1])
     has_content = _is_container(value) or kind is np.ndarray or bool(kind.__dictoffset__) or is_dataclass(kind)
     is_busy = str(kind.__module__).partition(".")[0] in _OF_THREADS
-    return has_content and not (
-        is_proxy or is_busy or issubclass(kind, type | ModuleType) or is_own_module(kind.__module__)
-    )
+    return has_content and not (is_proxy or is_busy or issubclass(kind, ModuleType) or is_own_module(kind.__module__))
+
+
+def _is_of_script(kind: type) -> bool:
+    module = vars(kind).get("__module__")
+    file = str(attributes_of(sys.modules.get(str(module))).get("__file__") or "")
+    return module == "__main__" or (bool(file) and not (is_installed(file) or is_own_module(module)))
 
 
 def is_own_module(module: object) -> bool:
@@ -184,26 +196,39 @@ def _inside(outer: Found) -> Iterator[Found]:
     elif kind is MethodType:
         yield Found(f"{path}.__self__", value.__self__)
     elif kind is FunctionType:
-        for name, cell in zip(value.__code__.co_freevars, value.__closure__, strict=True):
+        for name, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
             with suppress(ValueError):
                 yield Found(f"{path}().{name}", cell.cell_contents)
+        yield from _attributes(path, value)
+    elif issubclass(kind, type):
+        yield from (Found(f"{path}.{name}", each, None, name) for name, each in vars(value).items() if name[:2] != "__")
     elif issubclass(kind, nn.Module):
         for at, module in _modules_of(outer):
             # A tensor may be a weight that each pass computes, as with pruning.
-            yield from (each for each in _public(path + at, module) if not issubclass(type(each.value), torch.Tensor))
+            yield from (each for each in _added(path + at, module) if not issubclass(type(each.value), torch.Tensor))
             for name, parameter in list(module._parameters.items()):
-                yield from _public(f"{path}{at}.{name}", parameter)
+                yield from _added(f"{path}{at}.{name}", parameter)
     elif not kind.__dictoffset__ and is_dataclass(kind):
         yield from (Found(f"{path}.{each.name}", getattr(value, each.name), None, each.name) for each in fields(kind))
-    elif not issubclass(kind, torch.Tensor | torch.optim.Optimizer):
-        attributes = [(name, each) for name, each in list(attributes_of(value).items()) if name[:2] != "__"]
-        yield from (Found(f"{path}.{name}", each, value, name) for name, each in attributes)
+    elif issubclass(kind, torch.optim.Optimizer):
+        yield from _added(path, value)
+    elif not issubclass(kind, torch.Tensor):
+        yield from _attributes(path, value)
 
 
-def _public(path: str, owner: Any) -> list[Found]:
-    """What is private in a module or a parameter is torch's."""
+def _attributes(path: str, owner: Any) -> list[Found]:
     attributes = list(attributes_of(owner).items())
-    return [Found(f"{path}.{name}", each, owner, name) for name, each in attributes if name[0] != "_"]
+    return [Found(f"{path}.{name}", each, owner, name) for name, each in attributes if name[:2] != "__"]
+
+
+def _added(path: str, owner: Any) -> list[Found]:
+    """Return the attributes of a module, a parameter or an optimizer, without the private objects of libraries."""
+    return [
+        each
+        for each in _attributes(path, owner)
+        if each.attribute not in _OF_TORCH
+        and (each.attribute[0] != "_" or issubclass(type(each.value), _OF_COPIES) or _is_of_script(type(each.value)))
+    ]
 
 
 def _modules_of(found: Found) -> list[tuple[str, nn.Module]]:

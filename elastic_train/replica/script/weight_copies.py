@@ -89,6 +89,11 @@ class WeightCopies:
         ]
         return [*modules, *(each.present() if isinstance(each, _Attribute) else each for each in objects)]
 
+    def all_present(self) -> list[Any]:
+        """Return the copies themselves, whether they have changed or not."""
+        objects = (copy.objects[name] for name, copy in self._copies.items())
+        return [each.present() if isinstance(each, _Attribute) else each for each in objects]
+
     def travelling(self) -> list[str]:
         """Return the names of the ``objects`` that a peer or a checkpoint must get."""
         return [name for copy in self._copies.values() for name, value in copy.objects.items() if copy.needs(value)]

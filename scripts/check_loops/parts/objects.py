@@ -99,6 +99,29 @@ STATE = Group(
             """,
         ),
         Part(
+            "count_outside_state",
+            built="updates = 0",
+            after_step="updates += 1\nif updates % 5 == 0:\n    model.head.weight.data.mul_(1 - 1 / (8 + updates))",
+            facts="held['updates'] = updates",
+        ),
+        Part(
+            "plateau_outside_state",
+            top="""
+                class Plateau:
+                    lowest, waited = math.inf, 0
+
+                    def has_come(self, score):
+                        if score < self.lowest:
+                            self.lowest, self.waited = score, 0
+                            return False
+                        self.waited += 1
+                        return self.waited % 4 == 0
+            """,
+            built="plateau = Plateau()",
+            after_step="if plateau.has_come(abs(step - 3)):\n    model.head.weight.data.mul_(0.875)",
+            facts="held['plateau'] = vars(plateau)",
+        ),
+        Part(
             "growing_history",
             built="""
                 history, by_step = held["history"] = [], {}

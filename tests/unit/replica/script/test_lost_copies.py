@@ -14,13 +14,12 @@ from hypothesis import strategies as st
 from torch import nn
 
 from elastic_train.config import ConfigError
-from elastic_train.replica.script import lost_copies, running_source
-from elastic_train.replica.script.guards import Guards
+from elastic_train.replica.script import lost_copies
 from elastic_train.replica.script.lost_copies import LostCopies
 from elastic_train.replica.script.matrices import Matrices, is_averaged
 
 TOP = """
-import collections, dataclasses, heapq, queue, types, torch, elastic_train
+import collections, dataclasses, heapq, io, pickle, queue, safetensors.torch, types, torch, elastic_train
 from copy import deepcopy
 from torch import nn
 from torch.nn.utils import parameters_to_vector
@@ -34,11 +33,12 @@ def use(*_):
     pass
 torch.manual_seed(0)
 model, x, state = build(), torch.randn(8, 6), {}
+optimizer = torch.optim.SGD(model.parameters(), 0.02, 0.9)
 """
 
 LOOP = """
 {}
-with elastic_train.join(model, torch.optim.SGD(model.parameters(), 0.02, 0.9), state={{"own": state}}, steps=20) as run:
+with elastic_train.join(model, optimizer, state={{"own": state}}, steps=20) as run:
     for batch in run.batches(torch.randn(160, 6), 8):
         (loss := (model(batch) - 1).square().mean()).backward()
         gradients = [each.grad.clone() for each in model.parameters()]
@@ -229,6 +229,25 @@ LOST = {
         "kept = [0.9 * old + each for old, each in zip(kept, gradients)]",
         "",
     ),
+    "in a buffer": ("kept", "", SOMETIMES + "torch.save(weights(), kept := io.BytesIO())", "use(kept)"),
+    "in one buffer": (
+        "kept",
+        "torch.save(weights(), kept := io.BytesIO())",
+        SOMETIMES + "kept.seek(0); torch.save(weights(), kept)",
+        "use(kept)",
+    ),
+    "pickled": ("kept", "", SOMETIMES + "kept = pickle.dumps(model)", "use(kept)"),
+    "as safetensors": ("kept", "kept = []", SOMETIMES + "kept.append(safetensors.torch.save(weights()))", "use(kept)"),
+    "on a class": ("Own.kept", "class Own: kept = None", SOMETIMES + "Own.kept = weights()", "use(Own.kept)"),
+    "on a class, read by a method": (
+        "Own.kept",
+        "class Own:\n    kept = None\n    def finish(self): use(self.kept)",
+        SOMETIMES + "Own.kept = weights()",
+        "Own().finish()",
+    ),
+    "on a function": ("build", "", SOMETIMES + "build.kept = weights()", "use(build.kept)"),
+    "on the optimizer": ("optimizer.kept", "", SOMETIMES + "optimizer.kept = weights()", "use(optimizer.kept)"),
+    "in a private attribute": ("model._kept", "", SOMETIMES + "model._kept = weights()", "use(model._kept)"),
     "on each parameter": (
         ".running",
         "",
@@ -249,6 +268,9 @@ NOT_LOST = {
         "saved['name']",
     ),
     "a save by a function": ("def save(): use(saved)", SOMETIMES + "saved = weights(); save()", ""),
+    "a save by way of bytes": ("", SOMETIMES + "torch.save(weights(), saved := io.BytesIO()); use(saved)", ""),
+    "bytes of the first weights": ("first = pickle.dumps(model)", "", "use(first)"),
+    "a closed buffer": ("", "with io.BytesIO() as saved: torch.save(weights(), saved)", "use(saved)"),
     "an evaluation": ("", SOMETIMES + "judged = deepcopy(model); judged(x)", "use([judged for judged in x])"),
     "a namesake": (
         "def judge(judged): judged(x)",
@@ -311,18 +333,10 @@ NOT_LOST = {
 
 
 @pytest.fixture
-def problem_in(tmp_path, monkeypatch):
-    """Runs a script alone, but with the guards of a launched one."""
-    after_step = Guards.after_step
-    monkeypatch.setattr(Guards, "after_step", lambda self, **given: after_step(self, **given | {"is_alone": False}))
-    monkeypatch.setattr(lost_copies, "_TIME_PER_SEARCH", 0)
-    # Other tests' modules are none of the script's.
-    monkeypatch.setattr(running_source, "is_installed", lambda file: not file.startswith(str(tmp_path)))
-
+def problem_in(run_as_launched):
     def run(text):
-        (script := tmp_path / "train.py").write_text(text)
         try:
-            exec(compile(text, script, "exec"), {"__name__": "__main__"})
+            run_as_launched(text)
         except ConfigError as error:
             return str(error)
         return ""
@@ -376,7 +390,7 @@ def test_a_callback_of_the_trainer(kind, problem_in, tmp_path):
     assert ("`callback.before`" in problem_in(TOP + TRAINER.format(*methods, str(tmp_path)))) == is_lost
 
 
-@pytest.mark.parametrize(("step_s", "step"), [(1000, 7), (0, 20)], ids=["in time", "at the last step"])
+@pytest.mark.parametrize(("step_s", "step"), [(1000, 7), (0, 19)], ids=["in time", "before the last step"])
 def test_searches_go_on_beyond_the_first_steps(step_s, step, problem_in, monkeypatch, capsys):
     calls = itertools.count()
     monkeypatch.setattr(lost_copies, "_TIME_PER_SEARCH", 200)
@@ -406,9 +420,10 @@ def test_an_earlier_copy_of_weights_that_only_decay_is_no_average(lag):
     assert not is_averaged(weights[2 - lag], weights[3 - lag], weights[2:])
 
 
-def test_a_rank_reads_its_state_when_another_has_found_a_copy():
-    carried, group = mock.Mock(return_value=[]), mock.Mock(any=lambda _: True)
+def test_a_rank_reads_its_state_and_ends_the_run_when_another_has_found_a_copy():
+    carried, group = mock.Mock(return_value=[]), mock.Mock(any=lambda _: True, gather_names=lambda _: {"best"})
 
-    LostCopies(Matrices(nn.Linear(2, 2)), lambda _: [], list, carried, group).look()
+    (lost := LostCopies(Matrices(nn.Linear(2, 2)), lambda _: [], list, carried, group)).look()
 
     carried.assert_called_once()
+    assert "`best`" in lost.problem

@@ -1,0 +1,122 @@
+"""Tells what the names in a running script's source stand for, without running any of its code."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+from collections.abc import Callable, Hashable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import lru_cache, partial
+from types import CellType, FrameType, FunctionType, ModuleType
+from typing import Any
+
+from elastic_train.replica.script.running_source import tree_of
+from elastic_train.replica.script.state_encoding import MISSING
+from elastic_train.replica.script.variables import (
+    assign_locals,
+    attributes_of,
+    is_installed,
+    is_own_module,
+    locals_of,
+    script_frames,
+)
+
+
+@dataclass(eq=False)
+class Variable:
+    """One of a function or a file, an attribute of an object, or an entry of a dict."""
+
+    path: str
+    read: Callable[[], Any] = lambda: MISSING
+    write: Callable[[Any], None] | None = None
+    """None: it lasts only for one call."""
+    owner: Any = None
+    """The object or dict that has it."""
+
+
+Scope = Callable[[str], Variable]
+
+
+class Variables:
+    """Makes each ``Variable`` once, however the source comes to it."""
+
+    def __init__(self) -> None:
+        self._frames = script_frames()
+        self._made: dict[tuple[int, Hashable], Variable] = {}
+
+    def of_running(self, frame: FrameType) -> Scope:
+        code = frame.f_code
+
+        def scope(name: str) -> Variable:
+            if name in code.co_freevars:
+                return self._local(
+                    next((each for each in self._frames if name in each.f_code.co_cellvars), frame), name
+                )
+            is_local = code.co_flags & inspect.CO_OPTIMIZED and name in code.co_varnames + code.co_cellvars
+            return self._local(frame, name) if is_local else self._global(frame.f_globals, name)
+
+        return scope
+
+    def of_call(self, function: FunctionType) -> Scope:
+        code = function.__code__
+        own = {name: Variable(name) for name in code.co_varnames + code.co_cellvars}
+        cells = zip(code.co_freevars, function.__closure__ or (), strict=True)
+        own |= {name: self._cell(function, name, cell) for name, cell in cells}
+        return lambda name: own.get(name) or self._global(function.__globals__, name)
+
+    def attribute(self, owner: Any, name: str, path: str) -> Variable:
+        """``path`` is the owner's."""
+        if type(owner) is ModuleType:
+            return self._global(vars(owner), name)
+        if issubclass(type(owner), dict) and dict.__contains__(owner, name):
+            return self.entry(owner, name, path)
+        kind: Any = type if issubclass(type(owner), type) else object
+        read, write = partial(_attribute, owner, name), partial(kind.__setattr__, owner, name)
+        return self._made.setdefault((id(owner), name), Variable(f"{path}.{name}", read, write, owner))
+
+    def entry(self, owner: dict[Any, Any], key: Hashable, path: str) -> Variable:
+        read, write = partial(dict.get, owner, key, MISSING), partial(type(owner).__setitem__, owner, key)
+        return self._made.setdefault((id(owner), (key,)), Variable(f"{path}[{key!r}]", read, write, owner))
+
+    def _global(self, variables: dict[str, Any], name: str) -> Variable:
+        path = f"{variables.get('__name__')}.{name}".removeprefix("__main__.")
+        new = Variable(path, partial(variables.get, name, MISSING), partial(variables.__setitem__, name))
+        return self._made.setdefault((id(variables), name), new)
+
+    def _local(self, frame: FrameType, name: str) -> Variable:
+        new = Variable(name, lambda: locals_of(frame).get(name, MISSING), lambda to: assign_locals(frame, {name: to}))
+        return self._made.setdefault((id(frame), name), new)
+
+    def _cell(self, function: FunctionType, name: str, cell: CellType) -> Variable:
+        for frame in self._frames:
+            if name in frame.f_code.co_cellvars and f"{frame.f_code.co_name}.<locals>" in function.__code__.co_qualname:
+                return self._local(frame, name)
+        read, write = partial(_attribute, cell, "cell_contents"), partial(setattr, cell, "cell_contents")
+        return self._made.setdefault((id(cell), name), Variable(f"{function.__name__}().{name}", read, write))
+
+
+def own_function(value: Any) -> tuple[FunctionType, ast.FunctionDef] | None:
+    """Return a function without its decorators, and its source; None unless it is one of the script's own."""
+    while type(value) is FunctionType and "__wrapped__" in vars(value):
+        value = vars(value)["__wrapped__"]
+    if type(value) is not FunctionType or is_installed(value.__code__.co_filename) or is_own_module(value.__module__):
+        return None
+    source = _functions_in(value.__code__.co_filename).get(value.__code__.co_firstlineno)
+    return None if source is None else (value, source)
+
+
+@lru_cache(64)
+def _functions_in(file: str) -> dict[int, ast.FunctionDef]:
+    """Return them by their first lines."""
+    functions = (node for node in ast.walk(tree_of(file)) if isinstance(node, ast.FunctionDef))
+    return {min([node.lineno, *(each.lineno for each in node.decorator_list)]): node for node in functions}
+
+
+def _attribute(owner: Any, name: str) -> Any:
+    found = inspect.getattr_static(owner, name, MISSING)
+    if inspect.ismemberdescriptor(found) or type(owner) is CellType:
+        with suppress(AttributeError, TypeError, ValueError):
+            return found.__get__(owner)
+        return MISSING
+    return attributes_of(owner).get("_modules", {}).get(name, MISSING) if found is MISSING else found

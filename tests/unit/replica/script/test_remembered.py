@@ -1,0 +1,361 @@
+"""A script that remembers something in its own variables ends after a restart as it does without, or is refused."""
+
+import queue
+import shutil
+import textwrap
+from contextlib import suppress
+
+import pytest
+import torch
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from elastic_train.api import alone
+from elastic_train.api.script_loop import ScriptLoop
+from elastic_train.config import ConfigError
+from elastic_train.replica.script.remembered import Remembered
+
+STEPS, RESTART = 12, 6
+TOP = """
+import collections, copy, dataclasses, math, os, shutil, sys, time, types, torch, elastic_train
+from tqdm import tqdm
+model = torch.nn.Linear(2, 1, bias=False, dtype=torch.float64)
+torch.nn.init.zeros_(model.weight)
+optimizer, state, results = torch.optim.SGD(model.parameters(), 1.0), {}, []
+def measure(): return abs(model.weight[0, 0].item() - 3)
+def save(name="best"): torch.save(model.state_dict(), out / name)
+def use(*_): pass
+"""
+LOOP = """
+{before}
+with elastic_train.join(model, optimizer, state=state, steps=12) as run:
+    for {header}:
+        scale = 1
+{top}
+        loss = -model.weight.sum() * scale
+        loss.backward()
+        if run.step(loss):
+            step = run.step_number
+{body}
+{after}
+"""
+BATCHES = "run.batches(range(50), 2)"
+ENUMERATED = f"i, _ in enumerate({BATCHES})"
+RECORD = "if (score := measure()) < lowest:\n    lowest = score\n    "
+SCHEDULE = "schedule = state['schedule'] = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)\n"
+STOPPER = """
+class Stopper:
+    best = None
+    def __call__(self, score, net):
+        if self.best is None:
+            self.keep(score, net)
+        elif score > self.best - 0.01:
+            self.waited += 1
+        else:
+            self.keep(score, net)
+    @torch.no_grad()
+    def keep(self, score, net):
+        torch.save(net.state_dict(), out / "best")
+        self.best, self.waited = score, 0
+stopper = Stopper()
+"""
+NOAM = """
+class Noam:
+    def __init__(self, optimizer): self.optimizer, self._steps = optimizer, 0
+    @property
+    def rate(self): return self._steps ** -0.5
+    def advance(self):
+        self._steps += 1
+        for group in self.optimizer.param_groups:
+            group["lr"] = self.rate
+noam = Noam(optimizer)
+"""
+AS_IMAGENET = """
+highest = -9
+def save_checkpoint(content, is_best):
+    torch.save(content["weights"], out / "last")
+    if is_best:
+        shutil.copyfile(out / "last", out / "best")
+"""
+COUNTER = """
+def make():
+    calls = 0
+    def count():
+        nonlocal calls
+        calls += 1
+        return calls
+    return count
+count = make()
+"""
+
+
+def lines(before="", body="pass", *, top="pass", after="", header=f"_ in {BATCHES}"):
+    top, body = textwrap.indent(top, " " * 8), textwrap.indent(body, " " * 12)
+    return LOOP.format(before=before, header=header, top=top, body=body, after=after)
+
+
+CARRIED = {
+    "the lowest loss": lines("lowest = math.inf", RECORD + "if run.is_first: save()"),
+    "with its step and figures": lines(
+        "lowest, figures = 9, None",
+        RECORD + "at, figures = step, {'loss': score}; save()",
+        after="results.append((at, figures))",
+    ),
+    "with the file that it replaces": lines(
+        "lowest, path = None, None",
+        "if lowest is None or measure() < lowest:\n"
+        "    if path: os.remove(out / path)\n"
+        "    lowest, path = measure(), f'{step}.pt'\n"
+        "    save(path)",
+    ),
+    "with the weights themselves": lines(
+        "lowest = 9",
+        RECORD + "best = copy.deepcopy(model.state_dict()); torch.save(best, out / 'best')",
+        after="model.load_state_dict(best)",
+    ),
+    "behind a continue": lines("lowest = 9", "if measure() >= lowest: continue\nlowest = measure(); save()"),
+    "by max": lines(
+        AS_IMAGENET,
+        "score = -measure(); is_best = score > highest; highest = max(score, highest)\n"
+        "save_checkpoint({'weights': model.state_dict()}, is_best)",
+    ),
+    "by a list": lines("scores = []", "scores.append(measure())\nif scores[-1] == min(scores): save()"),
+    "in a dict": lines("best = {'loss': 9}", "if measure() < best['loss']: best.update(loss=measure()); save()"),
+    "in arguments": lines(
+        "args = types.SimpleNamespace(low=9)", "if measure() < args.low: args.low = measure(); save()"
+    ),
+    "in a slot": lines(
+        "own = dataclasses.make_dataclass('Own', ['low'], slots=True)(9)",
+        "if measure() < own.low: own.low = measure(); save()",
+    ),
+    "on a class": lines("class Own: low = 9", "if measure() < Own.low: Own.low = measure(); save()"),
+    "in an early stopper": lines(STOPPER, "stopper(measure(), model)", after="results.append(stopper.waited)"),
+    "a count for the loss": lines("it = 0", "it += 1", top="scale = min(1, (it + 1) / 10)"),
+    "a count for a branch": lines("it = 0", "it = it + 1", top="if it > 8: scale = 2"),
+    "a count for the rate": lines("it = 0", "it += 1\nfor group in optimizer.param_groups: group['lr'] = 1 / it"),
+    "a count for the first group": lines("it = 0", "it += 1; optimizer.param_groups[0]['lr'] = 1 / it"),
+    "a count for a file's name": lines("it = 0", "it += 1; save(f'{it}.pt')"),
+    "a count for the times of saves": lines("it = 0", "it += 1\nif it % 4 == 0: save()"),
+    "a count with a sum": lines(
+        "it = total = 0", "it += 1; total += step; results[:] = [total / it]", top="scale = 1 + it"
+    ),
+    "a count with a list": lines(
+        "it, steps = 0, []", "steps.append(step); use(steps[it]); it += 1", top="scale = 1 + it"
+    ),
+    "a count that sets something up": lines(
+        "it = 0", "it += 1", top="if it == 0: two = torch.tensor(2)\nscale = two + it"
+    ),
+    "a count in a closure": lines(COUNTER, top="scale = count()"),
+    "a schedule of its own": lines(NOAM, "noam.advance()"),
+    "a factor that decays": lines("factor = 1.0", "factor *= 0.9", top="scale = factor"),
+    "an attribute of the model": lines("model.heat = 1.0", "model.heat *= 0.9", top="scale = model.heat"),
+    "a baseline": lines(
+        "baseline = torch.ones(())", "baseline.lerp_(torch.tensor(measure()), 0.1)", top="scale = baseline"
+    ),
+    "a peak": lines("peak = 0", top="if 1 + measure() > peak: peak = 1 + measure()\nscale = 1 / peak"),
+    "the last loss": lines("last = 9", "if measure() > last: optimizer.param_groups[0]['lr'] *= 0.9\nlast = measure()"),
+    "a latch": lines("is_late = False", "if measure() == 0: is_late = True", top="scale = 2 if is_late else 1"),
+    "a plateau": lines(
+        "lowest, waited = 9, 0",
+        RECORD + "waited = 0\nelse: waited += 1\nif waited == 4: optimizer.param_groups[0]['lr'] /= 2",
+    ),
+    "the last epoch": lines(SCHEDULE + "last = 0", "if step // 5 > last: last = step // 5; schedule.step()"),
+    "done once": lines("done = False", "if step > 2 and not done: optimizer.param_groups[0]['lr'] /= 2; done = True"),
+}
+
+LEFT_ALONE = {
+    "a count for a log": lines(
+        "it = 0", "it += 1\nif it % 2 == 0: print(it, optimizer.param_groups[0]['lr'], measure())"
+    ),
+    "a log that is opened": lines(
+        "it = 0", "if it == 0: log = open(os.devnull, 'w')\nlog.write(''); it += 1", after="log.close()"
+    ),
+    "a mask that is made": lines("it = 0", "it += 1", top="if it == 0: mask = torch.ones(())\nscale = mask"),
+    "a flag of a set-up": lines("ready = False", top="if not ready: mask, ready = torch.ones(()), True\nscale = mask"),
+    "work for each epoch": lines(
+        "last = -1", top="if run.step_number // 5 != last: last = run.step_number // 5; w = 1 + last\nscale = w"
+    ),
+    "a save by the clock": lines(
+        "last = time.monotonic()", "if time.monotonic() - last > 600: last = time.monotonic(); save()"
+    ),
+    "the lowest loss for a log": lines(
+        "lowest = 9", "if run.is_first and measure() < lowest: lowest = measure(); print(lowest)"
+    ),
+    "a sum within a step": lines("total = 0", "total = 0\nfor each in range(3): total += each\nif total > 1: save()"),
+    "a record that a setting overrules": lines(
+        "lowest, always = 9, True", "if run.is_first and (measure() < lowest or always): lowest = measure(); save()"
+    ),
+    "a record that is switched off": lines(
+        "lowest, keeps = 9, False", "if keeps and run.is_first and measure() < lowest: lowest = measure(); save()"
+    ),
+    "a record in the state": lines(
+        "best = state['best'] = {'loss': 9}", "if measure() < best['loss']: best['loss'] = measure(); save()"
+    ),
+    "a record in a file": lines(
+        "lowest, file = 9, out / 'lowest'",
+        "if run.is_first:\n"
+        "    if file.exists(): lowest = torch.load(file)\n"
+        "    if measure() < lowest: lowest = measure(); save(); torch.save(lowest, file)",
+    ),
+    "losses beside the weights": lines(
+        "losses = []",
+        "if run.is_first: losses.append(step); torch.save({'model': model.state_dict(), 'n': losses}, os.devnull)",
+    ),
+    "a progress bar": lines("", "if i % 2 == 0: print(i, measure())", header=f"i, _ in enumerate(tqdm({BATCHES}))"),
+    "a first batch": lines(top="if i == 0: mask = torch.ones(())\nscale = mask", header=ENUMERATED),
+    "a name that is used twice": lines(body="loss = loss / (i + 1); print(loss)", header=ENUMERATED),
+    "an inner loop's index": lines(
+        top="for i in range(2): scale += i\nscale += sum(i for i in (1,))", header=ENUMERATED
+    ),
+    "beside the loss": lines(
+        "def both(i): return {'scale': 2, 'text': str(i)}, i",
+        top="(made, _) = both(i); scale = made['scale']",
+        header=ENUMERATED,
+    ),
+    "eval mode": lines(body="if i % 3 == 2: model.eval(); model.cached = True; model.train()", header=ENUMERATED),
+    "a file of figures": lines(body="torch.save(measure(), os.devnull + '' * i)", header=ENUMERATED),
+}
+
+ON_ONE_REPLICA = "{}` for the weights that it saves, but changes it on only one replica"
+REFUSED = {
+    "the lowest loss of the first": (
+        lines("lowest = 9", "if run.is_first and measure() < lowest: lowest = measure(); save()"),
+        ON_ONE_REPLICA.format("lowest"),
+    ),
+    "also in the state": (
+        lines(
+            "best = state['best'] = {'loss': 9}",
+            "if not run.is_first: continue\nif measure() < best['loss']: best['loss'] = measure(); save()",
+        ),
+        ON_ONE_REPLICA.format(r"best\['loss'\]"),
+    ),
+    "in evaluate": (
+        lines(
+            "own = types.SimpleNamespace(low=9)\nglobal evaluate\n"
+            "def evaluate():\n    if measure() < own.low: own.low = measure(); save()"
+        ),
+        ON_ONE_REPLICA.format("own.low"),
+    ),
+    "enumerate for the loss": (lines(top="scale = i", header=ENUMERATED), "`i` for the loss.*run.step_number"),
+    "enumerate for a schedule": (
+        lines(SCHEDULE, "if i % 5 == 4: schedule.step()", header=ENUMERATED),
+        "`i` for `schedule`",
+    ),
+    "a range for a file's name": (
+        lines(body="save(f'{i}')", header=f"i, _ in zip(range(99), {BATCHES})"),
+        "`i` for the weights",
+    ),
+    "a file that a count opens": (
+        lines("it = 0", "if it == 0: log = open(os.devnull, 'w'); log.close()\nuse(log); it += 1", top="scale = it"),
+        "needs the script's `log` .* for the loss, but cannot get this TextIOWrapper",
+    ),
+    "a count of accumulated batches": (
+        lines("it = 0", top="it += 1; scale = it", header="_ in run.batches(range(50), 2, accumulate=2)"),
+        "counts its batches in `it` for the loss, and a step has 2",
+    ),
+}
+
+
+class KilledError(Exception):
+    pass
+
+
+@pytest.fixture
+def result_of(run_as_launched, tmp_path, monkeypatch):
+    """Returns a script's weights, files and results. A restart loads what a peer would send."""
+    after_pass, out = ScriptLoop._after_pass, tmp_path / "out"
+
+    def result(text, *, restart=None, is_in_function=False):
+        # The search for lost copies would find them in a list.
+        sent = queue.SimpleQueue()
+
+        def kill_and_load(loop):
+            if not sent.empty():
+                loop._model.load_state_dict(sent.get())
+                loop._state.load(sent.get())
+            after_pass(loop)
+            if loop.step_number == restart:
+                sent.put(loop._model.state_dict())
+                sent.put(loop._state.export())
+                raise KilledError
+
+        shutil.rmtree(out, ignore_errors=True)
+        out.mkdir()
+        text = TOP + (f"def main():\n{textwrap.indent(text, '    ')}main()\n" if is_in_function else text)
+        with monkeypatch.context() as patch:
+            patch.setattr(ScriptLoop, "_after_pass", kill_and_load)
+            if restart:
+                with suppress(KilledError):
+                    run_as_launched(text, out=out)
+                later = range(restart + 1, STEPS + 1)
+                patch.setattr(alone, "range", lambda *of: later if of == (1, STEPS + 1) else range(*of), raising=False)
+            variables = run_as_launched(text, out=out)
+        files = {file.name: repr(torch.load(file)) for file in out.iterdir()}
+        return variables["model"].weight.tolist(), files, variables["results"]
+
+    return result
+
+
+@pytest.mark.parametrize("is_in_function", [False, True])
+@pytest.mark.parametrize("kind", CARRIED)
+def test_a_restart_changes_the_result_only_without_what_the_run_carries(kind, is_in_function, result_of, monkeypatch):
+    expected = result_of(CARRIED[kind], is_in_function=is_in_function)
+
+    assert result_of(CARRIED[kind], restart=RESTART, is_in_function=is_in_function) == expected
+    monkeypatch.setattr(Remembered, "values", lambda _: {})
+    with suppress(ConfigError):
+        assert result_of(CARRIED[kind], restart=RESTART, is_in_function=is_in_function) != expected
+
+
+@pytest.mark.parametrize("is_in_function", [False, True])
+@pytest.mark.parametrize("kind", LEFT_ALONE)
+def test_what_a_restart_does_not_change_is_neither_refused_nor_carried(kind, is_in_function, result_of, monkeypatch):
+    names, values = set(), Remembered.values
+    monkeypatch.setattr(Remembered, "values", lambda self: names.update(self.names) or values(self))
+    expected = result_of(LEFT_ALONE[kind], is_in_function=is_in_function)
+
+    assert result_of(LEFT_ALONE[kind], restart=RESTART, is_in_function=is_in_function) == expected
+    assert not names
+
+
+@pytest.mark.parametrize("is_in_function", [False, True])
+@pytest.mark.parametrize("kind", REFUSED)
+def test_what_cannot_be_carried_is_refused_by_name(kind, is_in_function, result_of):
+    text, message = REFUSED[kind]
+
+    with pytest.raises(ConfigError, match=message):
+        result_of(text, is_in_function=is_in_function)
+
+
+def test_alone_nothing_is_refused(tmp_path):
+    (script := tmp_path / "train.py").write_text(text := TOP + REFUSED["enumerate for the loss"][0])
+    exec(compile(text, script, "exec"), variables := {"__name__": "__main__"})
+
+    assert variables["model"].weight[0, 0].item() == sum(range(STEPS))
+
+
+NAMES = st.sampled_from("abc")
+TERMS = NAMES | st.sampled_from(["1", "2", "step", "measure()"])
+STATEMENTS = st.recursive(
+    st.builds("{} = {}".format, NAMES, TERMS)
+    | st.builds("{} += {} % 3".format, NAMES, TERMS)
+    | st.builds("{} = max({}, {})".format, NAMES, TERMS, TERMS)
+    | st.builds("save(f'{{{}}}.pt')".format, TERMS)
+    | st.builds("optimizer.param_groups[0]['lr'] *= 1 + {} % 2 / 8".format, TERMS),
+    lambda inner: st.builds(
+        lambda left, sign, right, block: f"if {left} {sign} {right}:\n" + textwrap.indent("\n".join(block), "    "),
+        TERMS,
+        st.sampled_from(["<", ">", "==", "% 2 =="]),
+        TERMS,
+        st.lists(inner, min_size=1, max_size=3),
+    ),
+    max_leaves=4,
+)
+
+
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
+@given(st.lists(STATEMENTS, min_size=1, max_size=4), TERMS, st.integers(1, STEPS - 1))
+def test_fuzz_a_restart_changes_nothing_of_a_script_with_any_numbers(result_of, body, term, restart):
+    text = lines("a = b = c = step = 0", "\n".join(body), top=f"scale = 1 + {term} % 3")
+
+    assert result_of(text, restart=restart) == result_of(text)
