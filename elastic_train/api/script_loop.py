@@ -273,9 +273,6 @@ class ScriptLoop:
         )
         state.add_copies(self._guards.copies)
         state.add_remembered(remembered := self._guards.remembered)
-        # Such a run could not be resumed with further entries in its state.
-        if remembered.refusal and not self._is_of_release_0_4:
-            raise ConfigError(remembered.refusal)
         if thread is None:
             self._alone = LoopAlone(parts, self._group.rank)
             return parts
@@ -290,8 +287,6 @@ class ScriptLoop:
         parts.first_step = thread.first_step
         evaluate = self._evaluate and self._evaluate_as_the_script
         self._trainer = ScriptTrainer(thread.services, self._group, self._model, parts, state, evaluate)
-        if remembered.refusal:
-            self._trainer.note(f"warning: {remembered.refusal}")
         if remembered.names:
             names = ", ".join(f"`{name}`" for name in remembered.names)
             self._trainer.note(f"the script's result depends on {names}, which the run carries as if in `state`")

@@ -24,7 +24,8 @@
 - ``counts``: the numbers that belong to such a copy
 - ``lost_copies``: notices such copies that cannot be carried
 - ``remembered``: its other variables on which the result depends, such as a count or the lowest loss
-- ``dependence``: follows a round of its loop to find those
+- ``round_walk``: follows a round of its loop to find those
+- ``dependence``: what that notes
 - ``scopes``: tells what the names in its source stand for
 - ``liveness``: tells whether it may still read a variable
 - ``source_walk``: follows a name through its source for that

@@ -14,6 +14,7 @@ from elastic_train.replica.script.matrices import Matrices
 from elastic_train.replica.script.once_a_step import OnceAStep
 from elastic_train.replica.script.other_optimizers import OtherOptimizers
 from elastic_train.replica.script.remembered import Remembered, find_remembered
+from elastic_train.replica.script.round_walk import Evaluate
 from elastic_train.replica.script.state import ScriptState
 from elastic_train.replica.script.step import ScriptStep
 from elastic_train.replica.script.variables import Found, reached_from, script_variables
@@ -33,7 +34,7 @@ class Guards:
         group: ReplicaGroup,
         *,
         data: Iterable[Any],
-        evaluate: Any,
+        evaluate: Evaluate | None,
         is_alone: bool,
     ) -> None:
         """
@@ -74,7 +75,7 @@ class Guards:
         self.copies.release()
         self.remembered.release()
 
-    def _find_remembered(self, evaluate: Any, in_state: list[Any]) -> Remembered:
+    def _find_remembered(self, evaluate: Evaluate | None, in_state: list[Any]) -> Remembered:
         optimizers = list(self._parts.optimizers)
         groups = [group for each in optimizers for group in each.param_groups]
         copies = self.copies.all_present()

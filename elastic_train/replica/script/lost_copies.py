@@ -102,7 +102,7 @@ class LostCopies:
                 each.path: some_numbers([self._matrices.sample_of(each.value)]) for each in spread(places)
             }
         self._first_numbers = set(self._numbers.values())
-        self._first_saves = {(found.path, digest) for found, digest in _saves_in(objects)}
+        self._first_saves = {(found.path, digest) for found, digest in _saves_in(objects, self._matrices.numbers)}
         self._next_at = runtime.monotonic() - _TIME_PER_SEARCH * _FREE_S
 
     def look(self, *, is_due: bool = False) -> None:
@@ -136,7 +136,11 @@ class LostCopies:
         weights, samples = cache(self._matrices.samples), {}
         dead = {path for path, is_live in self._is_live.items() if not is_live}
         objects = self._objects(dead)
-        saves = (found for found, digest in _saves_in(objects) if (found.path, digest) not in self._first_saves)
+        saves = (
+            found
+            for found, digest in _saves_in(objects, self._matrices.numbers)
+            if (found.path, digest) not in self._first_saves
+        )
         suspects: list[_Suspect] = [(self._name_of(found, found.path), None) for found in saves]
         for found, place, is_of_several in islice(self._matrices_in(objects), _MOST_TENSORS):
             name, path = self._name_of(found, place.path), place.path
@@ -178,13 +182,14 @@ class LostCopies:
             yield found, [each for each in fitting if memory_of(each.value) not in own]
 
 
-def _saves_in(objects: Iterable[Found]) -> Iterator[tuple[Found, int]]:
+def _saves_in(objects: Iterable[Found], least_bytes: int) -> Iterator[tuple[Found, int]]:
     """Yield the bytes into which tensors were saved, each with a hash of some."""
     for found in objects:
         # A closed one raises.
         with suppress(ValueError):
             content = found.value.getvalue() if type(found.value) is BytesIO else found.value
-            if type(content) in (bytes, bytearray) and any(each in content[:_HEAD_BYTES] for each in _MARKS_OF_TENSORS):
+            is_long = type(content) in (bytes, bytearray) and len(content) >= least_bytes
+            if is_long and any(each in content[:_HEAD_BYTES] for each in _MARKS_OF_TENSORS):
                 yield found, zlib.crc32(content[:: 1 + len(content) // _HEAD_BYTES])
 
 

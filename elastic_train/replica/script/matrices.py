@@ -24,13 +24,15 @@ class Matrices:
 
     def __init__(self, model: nn.Module) -> None:
         trained = [each for each in model.parameters() if each.requires_grad]
+        self.numbers = sum(map(torch.numel, trained))
+        """Of all trained parameters."""
         self._by_shape: dict[tuple[int, ...], list[list[nn.Parameter]]] = defaultdict(list)
         for parameter in trained:
             if parameter.dim() > 1:
                 self._by_shape[parameter.shape].append([parameter])
         if len(trained) > 1 and not any(isinstance(each, DTensor) for each in trained):
             # As parameters_to_vector makes it.
-            self._by_shape[sum(map(torch.numel, trained)),].append(trained)
+            self._by_shape[self.numbers,].append(trained)
 
     def fit(self, value: Any) -> bool:
         """Return whether the value has the shape of one."""

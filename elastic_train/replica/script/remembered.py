@@ -8,73 +8,82 @@ from __future__ import annotations
 
 import ast
 import inspect
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterator
+from functools import partial
+from itertools import islice
+from pathlib import PosixPath
 from typing import Any
 
+import numpy as np
+import torch
+
 from elastic_train.config import ConfigError
-from elastic_train.replica.script.dependence import AtFirst, Origin, Round, Sources, follow_round
+from elastic_train.replica.script.dependence import Origin, Round, Sources, Tested, without_set_up
 from elastic_train.replica.script.liveness import is_variable_live, line_of
+from elastic_train.replica.script.round_walk import Evaluate, follow_round
 from elastic_train.replica.script.scopes import Variable
 from elastic_train.replica.script.state_encoding import MISSING
 from elastic_train.replica.script.variables import OWN_TRAINER, is_installed, script_frames
-from elastic_train.tensors.samples import is_count
 
-_NO_ROUND = Round({}, [], [], Variable(""))
+_NO_ROUND = Round({}, [], [], None, frozenset())
+_PLAIN = (type(None), bool, int, float, str, PosixPath, np.float32, np.float64, np.int64, np.ndarray, torch.Tensor)
+_LOOKED_AT, _MOST_NUMBERS = 16, 1 << 16
+"""The entries of a container that tell whether it is plain, and the largest tensor that each batch copies."""
 
 
 class Remembered:
     """Those that are not in the script's state. Make it when the script asks for its first batch."""
 
     def __init__(self, loop: Round = _NO_ROUND, carried: Container[int] = ()) -> None:
-        """``carried`` are the ids of the objects that travel anyway."""
-        self._loop, self._changes = loop, loop.changes
-        self._needed: dict[Variable, str] = {}
-        """With what depends on each."""
-        self._if_number: dict[Variable, None] = {}
-        """Those that may as well be scratch."""
-        for effect in loop.effects:
-            self._follow(effect.sources, effect.what, effect.lasts, set())
-        self.refusal = next(self._refusals(), "")
-        """Why a restart would change the script's result all the same; empty if it would not."""
-        self._counts = [each for each in self._needed if self._only_counts(each)]
-        self._add_companions()
-        travelling = [each for each in (*self._needed, *self._if_number) if each.write and not self._is_of_first(each)]
+        """``carried`` are the ids of the objects that travel anyway.
+
+        Raises:
+            ConfigError: a restart would change the script's result all the same.
+        """
+        choice = _Choice(loop)
+        if refusal := next(choice.refusals(carried), ""):
+            raise ConfigError(refusal)
         self._variables = {
-            each.path: each for each in travelling if id(each.owner) not in carried and id(each.read()) not in carried
+            each.path: each
+            for each in (*choice.needed, *choice.wanted)
+            if id(each.owner) not in carried and id(each.read()) not in carried
         }
-        self._before_batch: dict[Variable, Any] = {}
+        self._needs = {each.path: f"`{each.path}` ({choice.line(each)}) for {to}" for each, to in choice.needed.items()}
+        self._counts = {each.path for each in choice.needed if choice.only_counts(each)}
+        self._undo: dict[str, tuple[Any, Callable[[], object]]] = {}
+        """By path: the value when the batch began, and what takes back a change to that in place."""
         self.has_made_no_step = False
         """Set it when ``run.step`` returns false."""
 
     @property
     def names(self) -> list[str]:
         """Of those that the result depends on for certain."""
-        return sorted(path for path, each in self._variables.items() if each in self._needed)
+        return sorted(self._variables.keys() & self._needs.keys())
 
     def values(self) -> dict[str, Any]:
         """Return what a peer or a checkpoint must get."""
-        values = ((each, each.read()) for each in self._variables.values())
+        values = {path: each.read() for path, each in self._variables.items()}
         return {
-            each.path: value
-            for each, value in values
-            if value is not MISSING and (each in self._needed or _is_plain(value))
+            at: each for at, each in values.items() if each is not MISSING and (at in self._needs or _is_plain(each))
         }
 
-    def load(self, path: str, load: Any) -> None:
+    def load(self, path: str, load: Callable[[Any], Any]) -> None:
         """``load`` takes the variable's present value, and returns the one that it is to have."""
-        if (variable := self._variables.get(path)) and (value := load(variable.read())) is not MISSING:
-            _write(variable, value)
+        if path in self._variables and (value := load(self._variables[path].read())) is not MISSING:
+            self._write(path, value)
 
     def why_not_carried(self, path: str) -> str:
-        variable = self._variables[path]
+        """Return the problem with one whose value cannot be encoded; empty if the run can do without."""
+        if path not in self._needs:
+            return ""
         return (
-            f"a restarted replica needs the script's `{path}` ({self._changes[variable][0].line}) for "
-            f"{self._needed[variable]}, but cannot get this {type(variable.read()).__name__}: make it before the loop, "
-            "or keep only tensors, arrays, numbers and strings in it"
+            f"a restarted replica needs the script's {self._needs[path]}, but cannot get this "
+            f"{type(self._variables[path].read()).__name__}: make it before the loop, or keep only tensors, arrays, "
+            "numbers and strings in it"
         )
 
     def begin_batch(self) -> None:
-        self._before_batch = {each: each.read() for each in self._variables.values()}
+        self._undo = {path: (value, _undoing(value)) for path, value in self.values().items()}
 
     def end_batch(self, passes: int) -> None:
         """Take back what a batch has changed that has ended no step. A survivor has more than the script expects.
@@ -82,65 +91,70 @@ class Remembered:
         Raises:
             ConfigError: with several ``passes`` in each step, no number of batches is the expected one.
         """
-        is_spare, self.has_made_no_step = self.has_made_no_step, False
-        for variable, before in self._before_batch.items() if is_spare else ():
-            if variable.read() is before or before is MISSING:
-                continue
+        undo, self._undo = self._undo if self.has_made_no_step else {}, {}
+        self.has_made_no_step = False
+        for path, (before, undo_in_place) in undo.items():
             if passes == 1:
-                _write(variable, before)
-            elif variable in self._counts:
+                undo_in_place()
+                self._write(path, before)
+            elif path in self._counts and self._variables[path].read() is not before:
                 raise ConfigError(
-                    f"the script counts its batches in `{variable.path}` for {self._needed[variable]}, and a step has "
-                    f"{passes}, or more while a replica is missing: count under `if run.step(loss):`, or use "
-                    "run.step_number"
+                    f"the script counts its batches in {self._needs[path]}, and a step has {passes}, or more while a "
+                    "replica is missing: count under `if run.step(loss):`, or use run.step_number"
                 )
 
     def release(self) -> None:
         """Let the script free them."""
-        self._loop, self._changes, self._needed, self._if_number = _NO_ROUND, {}, {}, {}
-        self._variables, self._before_batch, self._counts = {}, {}, []
+        self._variables, self._undo = {}, {}
 
-    def _follow(self, sources: Sources, what: str, lasts: bool, seen: set[tuple[Variable, bool]]) -> None:
-        for source in sorted(sources, key=_path_of):
-            variable = source.variable if isinstance(source, AtFirst) else source
-            if variable is self._loop.enumerated and source is variable:
-                self._needed.setdefault(self._loop.enumerated, what)
-            if not isinstance(variable, Variable) or (variable, lasts) in seen or not self._is_own(variable):
-                continue
-            adds_up = self._adds_up(variable)
-            if adds_up and source is not variable:
-                continue
-            seen.add((variable, lasts))
-            changes = self._changes[variable]
-            is_guard = variable.read() is not MISSING and all(_has(each.conditions, variable) for each in changes)
-            # Any other guard only spares work that a restarted script must do again, as `if epoch != last_epoch`.
-            if adds_up or (is_guard and (lasts or any(Origin.MEASURE in each.data for each in changes))):
-                self._needed.setdefault(variable, what)
-            elif not is_guard:
-                self._if_number[variable] = None
-            for change in changes:
-                self._follow(change.data | change.conditions, what, lasts or adds_up, seen)
+    def _write(self, path: str, value: Any) -> None:
+        write = self._variables[path].write
+        assert write is not None, "the loop changes it"
+        write(value)
 
-    def _add_companions(self) -> None:
-        """Add what a restarted script would miss because it has the others, such as the step of the lowest loss."""
-        needed = dict(self._needed)
-        for variable, what in needed.items():
-            test = AtFirst(variable) if self._adds_up(variable) else variable
-            for other, changes in self._changes.items():
-                if self._is_own(other) and any(_has(each.conditions, test) for each in changes):
-                    if other.path.isidentifier() and is_variable_live(other.path):
-                        self._needed.setdefault(other, what)
-                    elif not other.path.isidentifier():
-                        self._if_number[other] = None
-            # Or a mean of losses would be the sum since the restart over the count of the whole run.
-            for sources in self._loop.together:
-                if variable in sources:
-                    self._needed |= {
-                        each: what for each in self._changes if each in sources and self._adds_up(each)
-                    } | needed
 
-    def _refusals(self) -> Iterator[str]:
-        for variable, what in self._needed.items():
+class _Choice:
+    """Of the variables that must travel."""
+
+    def __init__(self, loop: Round) -> None:
+        self._loop = loop
+        self._changes = {each: changes for each, changes in loop.changes.items() if not self._is_timer(each)}
+        self.needed: dict[Variable, str] = {}
+        """With what depends on each."""
+        self._read_later: dict[Variable, str] = {}
+        """Likewise, of those that one step assigns and a later one reads."""
+        self._seen: set[tuple[Variable, bool, bool]] = set()
+        for effect in loop.effects:
+            self._follow(effect.occasions, effect.what, lasts=True)
+            self._follow(effect.data, effect.what, lasts=False)
+        # The lines after the loop may choose a file by a record.
+        leading = [*self.needed, *filter(self._is_record, self._changes)]
+        for variable, what in list(self.needed.items()):
+            for other in self._companions(variable):
+                # A count's may serve a log, and an attribute may be scratch.
+                if other.path.isidentifier() and not (self._adds_up(variable) and self._is_of_first(other)):
+                    self.needed.setdefault(other, what)
+        saved = [each for each in self._changes if each in loop.beside_weights and self.only_counts(each)]
+        wanted = [*self._read_later, *(each for each in saved if not any(self._controlled_by(each)))]
+        wanted += [each for lead in leading for each in (lead, *self._companions(lead), *self._sums_with(lead))]
+        self.wanted = list(filter(_is_live, dict.fromkeys(wanted)))
+        """Those that travel while they are plain, and otherwise are likely to be a cache."""
+
+    def refusals(self, carried: Container[int]) -> Iterator[str]:
+        if any(Origin.OLD_FIRST in each.occasions for each in self._loop.effects):
+            yield (
+                "the script saves its weights by what run.is_first was before the loop, but another replica takes over "
+                "when the first fails: write `if run.is_first:` in the loop"
+            )
+        for variable, what in self._read_later.items():
+            is_missed = all(Origin.MOMENT in each.conditions for each in self._changes[variable])
+            is_object = not (_is_unset(variable) or _is_plain(variable.read()) or id(variable.read()) in carried)
+            if is_missed and is_object and _is_live(variable):
+                yield (
+                    f"the script assigns `{variable.path}` for {what} at certain steps ({self.line(variable)}), which "
+                    "a restarted replica may have missed: choose it in each step, as under `if run.step_number > 100:`"
+                )
+        for variable, what in self.needed.items():
             if variable is self._loop.enumerated:
                 yield (
                     f"the script counts its batches in `{variable.path}` for {what}, and that count begins anew with "
@@ -149,57 +163,130 @@ class Remembered:
             elif self._is_of_first(variable):
                 yield (
                     f"the script needs `{variable.path}` for {what}, but changes it on only one replica "
-                    f"({self._changes[variable][0].line}), and another may be next: let every replica measure and "
-                    "change it under `if run.step(loss):`, with only the save under `if run.is_first:`. Or keep it in "
-                    "a file, and read that before each use"
+                    f"({self.line(variable)}), and another may be next: let every replica measure and change it under "
+                    "`if run.step(loss):`, with only the save under `if run.is_first:`. Or keep it in a file, and read "
+                    "that before each use"
                 )
 
-    def _is_own(self, variable: Variable) -> bool:
-        """Return whether the loop changes it, and not by this process's clock."""
-        changes = self._changes.get(variable, ())
-        return bool(changes) and not any(Origin.CLOCK in each.data | each.conditions for each in changes)
+    def line(self, variable: Variable) -> str:
+        return self._loop.changes[variable][0].line
+
+    def only_counts(self, variable: Variable) -> bool:
+        """Unlike a sum that is reset, or a mean of rewards."""
+        changes = self._loop.changes[variable]
+        return self._adds_up(variable) and all(variable in c.data and Origin.MEASURE not in c.data for c in changes)
+
+    def _follow(self, sources: Sources, what: str, *, lasts: bool) -> None:
+        # Sorted, since all processes must come to the same message.
+        for variable in sorted(_variables_in(sources), key=lambda each: each.path):
+            if variable is self._loop.enumerated:
+                self.needed.setdefault(variable, what)
+            matters = lasts or variable in sources
+            if variable not in self._changes or (variable, lasts, matters) in self._seen:
+                continue
+            self._seen.add((variable, lasts, matters))
+            adds_up, is_guard = self._adds_up(variable), self._is_guard(variable)
+            # Any other guard only spares work that a restarted script must do again, as `if epoch != last_epoch`.
+            if adds_up or (is_guard and not self._is_lazy(variable) and (matters or self._is_latch(variable))):
+                self.needed.setdefault(variable, what)
+            elif not is_guard or not any(self._controlled_by(variable)):
+                self._read_later.setdefault(variable, what)
+            for change in self._changes[variable]:
+                self._follow(change.data, what, lasts=lasts)
+                self._follow(without_set_up(change.conditions, variable, change.data), what, lasts=lasts or adds_up)
+
+    def _companions(self, variable: Variable) -> list[Variable]:
+        """Return what a restarted script would miss because it has this one, such as the step of the lowest loss."""
+        others = self._controlled_by(variable)
+        return [each for each in others if (each in self._changes or _is_unset(each)) and _is_live(each)]
+
+    def _sums_with(self, count: Variable) -> list[Variable]:
+        """Without those a mean of losses would be the sum since the restart over the count of the whole run."""
+        together = {each for sources in self._loop.together if count in sources for each in sources}
+        return [each for each in self._changes if each in together and self._adds_up(each)]
+
+    def _controlled_by(self, variable: Variable) -> Iterator[Variable]:
+        for other, changes in self._loop.changes.items():
+            if other is not variable and any(variable in _variables_in(each.conditions) for each in changes):
+                yield other
 
     def _adds_up(self, variable: Variable) -> bool:
         changes = self._changes.get(variable, ())
         return variable.read() is not MISSING and any(each.is_arithmetic and variable in each.data for each in changes)
 
-    def _only_counts(self, variable: Variable) -> bool:
-        changes = self._changes.get(variable, ())
-        return self._adds_up(variable) and all(variable in each.data for each in changes)
+    def _is_guard(self, variable: Variable) -> bool:
+        """Return whether its own value decides when it changes."""
+        changes = self._changes[variable]
+        return variable.read() is not MISSING and all(variable in _variables_in(each.conditions) for each in changes)
+
+    def _is_lazy(self, variable: Variable) -> bool:
+        """As ``if mask is None:``, or a dict of masks."""
+        changes = self._changes[variable]
+        if variable.read() is None:
+            is_tested = any(Tested(variable, is_for_beginning=True) in each.conditions for each in changes)
+            return is_tested and not (
+                self._is_measured(variable) and any(Tested(variable) in c.conditions for c in changes)
+            )
+        return issubclass(type(variable.read()), dict) and not self._is_measured(variable)
+
+    def _is_record(self, variable: Variable) -> bool:
+        return self._is_guard(variable) and self._is_measured(variable) and not self._is_lazy(variable)
+
+    def _is_latch(self, variable: Variable) -> bool:
+        """Return whether it changes on an occasion that may not come again."""
+        once = {Origin.MEASURE, Origin.MOMENT}
+        return any(once & (each.data | each.conditions) for each in self._changes[variable])
+
+    def _is_measured(self, variable: Variable) -> bool:
+        return any(Origin.MEASURE in each.data for each in self._changes[variable])
+
+    def _is_timer(self, variable: Variable) -> bool:
+        """Another process has another clock."""
+        sources = {source for each in self._loop.changes[variable] for source in each.data | each.conditions}
+        return Origin.CLOCK in sources and Origin.MEASURE not in sources
 
     def _is_of_first(self, variable: Variable) -> bool:
-        changes = self._changes.get(variable, ())
-        return bool(changes) and all(Origin.FIRST in each.data | each.conditions for each in changes)
+        return all(Origin.FIRST in each.data | each.conditions for each in self._loop.changes[variable])
 
 
-def find_remembered(evaluate: Any, parts: Container[int], carried: Container[int]) -> Remembered:
+def find_remembered(evaluate: Evaluate | None, parts: Container[int], carried: Container[int]) -> Remembered:
     """Return those of the loop that asks for a batch. The arguments are as for ``follow_round`` and ``Remembered``."""
     for frame in script_frames(with_trainer=True):
         if frame.f_globals.get("__name__") == OWN_TRAINER:
             break
         if not (is_installed(frame.f_code.co_filename) or frame.f_code.co_flags & inspect.CO_GENERATOR):
             line = line_of(frame)
-            loops = [
-                each for each in line.nodes[line.nodes.index(line.scope) :] if isinstance(each, ast.For | ast.While)
-            ]
-            if loops:
+            in_function = line.nodes[line.nodes.index(line.scope) :]
+            if loops := [each for each in in_function if isinstance(each, ast.For | ast.While)]:
                 return Remembered(follow_round(frame, loops[-1], evaluate, parts), carried)
     return Remembered()
 
 
-def _has(conditions: Sources, test: Variable | AtFirst) -> bool:
-    return test in conditions or (isinstance(test, Variable) and AtFirst(test) in conditions)
+def _variables_in(sources: Sources) -> set[Variable]:
+    return {each.variable if isinstance(each, Tested) else each for each in sources if not isinstance(each, Origin)}
 
 
-def _path_of(source: Variable | AtFirst | Origin) -> str:
-    """All processes must come to the same message."""
-    return getattr(getattr(source, "variable", source), "path", "")
+def _is_live(variable: Variable) -> bool:
+    return not variable.path.isidentifier() or is_variable_live(variable.path)
 
 
-def _is_plain(value: Any) -> bool:
-    return value is None or isinstance(value, int | float | str) or is_count(value)
+def _is_unset(variable: Variable) -> bool:
+    return variable.read() is None or variable.read() is MISSING
 
 
-def _write(variable: Variable, value: Any) -> None:
-    assert variable.write is not None, "it lasts"
-    variable.write(value)
+def _is_plain(value: Any, depth: int = 3) -> bool:
+    """A list of tensors is not: one for each step would outlast a joiner's timeouts."""
+    if type(value) in (dict, list, tuple) and depth:
+        entries = list(islice(value.values() if type(value) is dict else value, _LOOKED_AT))
+        has_tensors = type(value) is list and any(type(each) in (torch.Tensor, np.ndarray) for each in entries)
+        return not has_tensors and all(_is_plain(each, depth - 1) for each in entries)
+    return type(value) in _PLAIN
+
+
+def _undoing(value: Any) -> Callable[[], object]:
+    """Return what takes back an addition to a list or a small tensor."""
+    if type(value) is list:
+        return partial(value.__delitem__, slice(len(value), None))
+    if type(value) is torch.Tensor and value.numel() <= _MOST_NUMBERS and not value.is_inference():
+        return partial(value.data.copy_, value.detach().clone())
+    return lambda: None

@@ -19,8 +19,8 @@ _Ways = frozenset[frozenset[tuple[str, bool]]]
 _ANY_WAY: _Ways = frozenset([frozenset()])
 _NO_WAY: _Ways = frozenset()
 _MOST_WAYS, _MOST_CALLS, _CALLS_WITH_CONDITIONS = 64, 12, 2
-_OVERWRITING = ("load_state_dict", "copy_", "clear")
-_PREPARING = ("eval", "train", "to", "requires_grad_")
+_OVERWRITING = ("load_state_dict", "copy_", "clear", "truncate")
+_PREPARING = ("eval", "train", "to", "requires_grad_", "seek")
 _OF_ALL_ATTRIBUTES = ("vars", "asdict", "save", "dump")
 _OF_ANY_MODULE = ("to", "train", "eval", "state_dict", "load_state_dict")
 """Methods that scripts call on so many objects that the name alone says nothing."""

@@ -239,8 +239,8 @@ class ScriptState:
         for path, value in self._remembered.values().items():
             content[_REMEMBERED + path] = encoder.encode(value, _REMEMBERED + path)
             if encoder.problems[problems:]:
-                encoder.problems[problems:] = [self._remembered.why_not_carried(path)]
-                problems += 1
+                encoder.problems[problems:] = filter(None, [self._remembered.why_not_carried(path)])
+                problems = len(encoder.problems)
         if self._copies is not None:
             objects = self._copies.objects
             for name in dict.fromkeys(self._copies.travelling() if copies is None else copies):

@@ -269,6 +269,11 @@ NOT_LOST = {
     ),
     "a save by a function": ("def save(): use(saved)", SOMETIMES + "saved = weights(); save()", ""),
     "a save by way of bytes": ("", SOMETIMES + "torch.save(weights(), saved := io.BytesIO()); use(saved)", ""),
+    "a buffer that is used again": (
+        "saved = io.BytesIO()",
+        SOMETIMES + "saved.seek(0); saved.truncate(); torch.save(weights(), saved)",
+        "",
+    ),
     "bytes of the first weights": ("first = pickle.dumps(model)", "", "use(first)"),
     "a closed buffer": ("", "with io.BytesIO() as saved: torch.save(weights(), saved)", "use(saved)"),
     "an evaluation": ("", SOMETIMES + "judged = deepcopy(model); judged(x)", "use([judged for judged in x])"),

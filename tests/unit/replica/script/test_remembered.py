@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from elastic_train.api import alone
 from elastic_train.api.script_loop import ScriptLoop
 from elastic_train.config import ConfigError
+from elastic_train.replica.script.lost_copies import LostCopies
 from elastic_train.replica.script.remembered import Remembered
 
 STEPS, RESTART = 12, 6
@@ -41,6 +42,7 @@ with elastic_train.join(model, optimizer, state=state, steps=12) as run:
 """
 BATCHES = "run.batches(range(50), 2)"
 ENUMERATED = f"i, _ in enumerate({BATCHES})"
+ACCUMULATING = "_ in run.batches(range(50), 2, accumulate=2)"
 RECORD = "if (score := measure()) < lowest:\n    lowest = score\n    "
 SCHEDULE = "schedule = state['schedule'] = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)\n"
 STOPPER = """
@@ -160,6 +162,46 @@ CARRIED = {
         RECORD + "waited = 0\nelse: waited += 1\nif waited == 4: optimizer.param_groups[0]['lr'] /= 2",
     ),
     "the last epoch": lines(SCHEDULE + "last = 0", "if step // 5 > last: last = step // 5; schedule.step()"),
+    "a named condition": lines("it = 0", "it += 1", top="warming = it < 8\nscale = 0.1 if warming else 1"),
+    "a count that runs down": lines("left = 8", top="if left > 0: scale = 0.1; left -= 1"),
+    "another first step": lines("it = 0", "it += 1", top="if it == 0: scale = 0"),
+    "a count with a rare measure": lines("it = 0", "if it % 99 == 0: last = measure(); save()\nuse(last); it += 1"),
+    "a count with a first time": lines(
+        "it = 0", "if it == 0: began = time.time()\nuse(began); it += 1", top="scale = it"
+    ),
+    "a measure that is timed": lines(
+        "lowest = 9\ndef timed(): return dict(loss=measure(), at=time.time())",
+        "if (score := timed()['loss']) < lowest: lowest = score; save()",
+    ),
+    "a choice after the loop": lines("lowest = 9", RECORD + "at = step", after="results.append(at)"),
+    "a tensor that is renewed": lines(
+        "w = torch.ones(2)", "if step % 5 == 0: w = torch.full([2], measure())", top="scale = w.sum()"
+    ),
+    "a tensor's data": lines("c = torch.ones(())", "c.data = 0.9 * c.data + measure()", top="scale = c"),
+    "the first loss": lines("first = None", top="if first is None: first = measure()\nscale = first"),
+    "a list of optimizers": lines(
+        "it, optimizers = 0, [optimizer]",
+        "it += 1\nfor each in optimizers:\n    for group in each.param_groups: group['lr'] = 1 / it",
+    ),
+    "a list of callbacks": lines(STOPPER + "calls = [stopper]", "for each in calls: each(measure(), model)"),
+    "a base class": lines(
+        NOAM + "class Own(Noam):\n    def advance(self): super().advance()\nown = Own(optimizer)", "own.advance()"
+    ),
+    "a static method": lines(
+        "it = 0\nclass Own:\n    @staticmethod\n    def of(count): return count", "it += 1", top="scale = Own.of(it)"
+    ),
+    "callbacks in a comprehension": lines(STOPPER + "calls = [stopper]", "[each(measure(), model) for each in calls]"),
+    "a heap": lines("import heapq\ntop = []", "heapq.heappush(top, measure())\nif measure() == top[0]: save()"),
+    "milestones": lines("left = [3, 99]", "if step >= left[0]: left.pop(0); optimizer.param_groups[0]['lr'] /= 2"),
+    "a count beside the weights": lines(
+        "n = 0", "n += 1; torch.save({'weights': model.state_dict(), 'n': n}, out / 'last')"
+    ),
+    "a latch that is tested": lines(
+        "late = False", "if measure() == 0 and not late: late = True", top="scale = 1 + late"
+    ),
+    "a setting of one step": lines(
+        "model.bonus = 1\nbonus = vars(model).get", "if step == 3: model.bonus = 2", top="scale = bonus('bonus')"
+    ),
     "done once": lines("done = False", "if step > 2 and not done: optimizer.param_groups[0]['lr'] /= 2; done = True"),
 }
 
@@ -213,6 +255,25 @@ LEFT_ALONE = {
         header=ENUMERATED,
     ),
     "eval mode": lines(body="if i % 3 == 2: model.eval(); model.cached = True; model.train()", header=ENUMERATED),
+    "a log in JSON": lines(
+        "import json", "if i % 2: json.dumps({'lr': optimizer.param_groups[0]['lr']})", header=ENUMERATED
+    ),
+    "a range of data": lines(top="scale = len(x)", header=f"x, _ in zip({BATCHES}, [0] * 99)"),
+    "an object that is made once": lines(
+        "mask = None", top="if mask is None: mask = slice(len(x))\nscale = mask.stop", header=f"x in {BATCHES}"
+    ),
+    "an object for each length": lines(
+        "masks = {}",
+        top="if len(x) not in masks: masks[len(x)] = slice(len(x))\nscale = masks[len(x)].stop",
+        header=f"x in {BATCHES}",
+    ),
+    "an enum": lines(
+        "import enum\nPhase = enum.StrEnum('Phase', 'a b')\nphase = Phase.a",
+        top="if run.step_number > 3: phase = Phase.b\nscale = 1 + (phase == Phase.a)",
+    ),
+    "a named first batch": lines(
+        top="is_new = i == 0\nif is_new: mask = torch.ones(())\nscale = mask", header=ENUMERATED
+    ),
     "a file of figures": lines(body="torch.save(measure(), os.devnull + '' * i)", header=ENUMERATED),
 }
 
@@ -236,6 +297,26 @@ REFUSED = {
         ),
         ON_ONE_REPLICA.format("own.low"),
     ),
+    "a file's name of the first": (
+        lines("lowest = 9", RECORD + "if run.is_first: save(path := f'{step}')", after="use(path)"),
+        ON_ONE_REPLICA.format("path"),
+    ),
+    "enumerate in a progress bar": (
+        lines(top="scale = i", header="i, _ in bar").replace(
+            "    for i", f"    bar = tqdm(enumerate({BATCHES}))\n    for i"
+        ),
+        "`i` for the loss",
+    ),
+    "the first of before the loop": (
+        lines(body="if is_main: save()").replace("    for _", "    is_main = run.is_first\n    for _"),
+        "what run.is_first was before the loop",
+    ),
+    "an object of one step": (
+        lines(
+            "judge = torch.nn.L1Loss()", "if step == 3: judge = torch.nn.MSELoss()", top="scale = judge(*torch.eye(2))"
+        ),
+        "assigns `judge` for the loss at certain steps",
+    ),
     "enumerate for the loss": (lines(top="scale = i", header=ENUMERATED), "`i` for the loss.*run.step_number"),
     "enumerate for a schedule": (
         lines(SCHEDULE, "if i % 5 == 4: schedule.step()", header=ENUMERATED),
@@ -250,8 +331,8 @@ REFUSED = {
         "needs the script's `log` .* for the loss, but cannot get this TextIOWrapper",
     ),
     "a count of accumulated batches": (
-        lines("it = 0", top="it += 1; scale = it", header="_ in run.batches(range(50), 2, accumulate=2)"),
-        "counts its batches in `it` for the loss, and a step has 2",
+        lines("it = 0", top="it += 1; scale = it", header=ACCUMULATING),
+        "counts its batches in `it` .* for the loss, and a step has 2",
     ),
 }
 
@@ -274,7 +355,7 @@ def result_of(run_as_launched, tmp_path, monkeypatch):
                 loop._model.load_state_dict(sent.get())
                 loop._state.load(sent.get())
             after_pass(loop)
-            if loop.step_number == restart:
+            if loop.step_number == restart and loop._has_stepped:
                 sent.put(loop._model.state_dict())
                 sent.put(loop._state.export())
                 raise KilledError
@@ -303,8 +384,8 @@ def test_a_restart_changes_the_result_only_without_what_the_run_carries(kind, is
 
     assert result_of(CARRIED[kind], restart=RESTART, is_in_function=is_in_function) == expected
     monkeypatch.setattr(Remembered, "values", lambda _: {})
-    with suppress(ConfigError):
-        assert result_of(CARRIED[kind], restart=RESTART, is_in_function=is_in_function) != expected
+    monkeypatch.setattr(LostCopies, "look", lambda *_, **__: None)
+    assert result_of(CARRIED[kind], restart=RESTART, is_in_function=is_in_function) != expected
 
 
 @pytest.mark.parametrize("is_in_function", [False, True])
@@ -327,6 +408,28 @@ def test_what_cannot_be_carried_is_refused_by_name(kind, is_in_function, result_
         result_of(text, is_in_function=is_in_function)
 
 
+@pytest.mark.parametrize(
+    ("before", "change"),
+    [("0", "own += 1"), ("torch.zeros(())", "own += 1"), ("[]", "own.append(1)")],
+    ids=["number", "tensor", "list"],
+)
+def test_a_batch_that_ends_no_step_is_not_counted(before, change, run_as_launched, monkeypatch):
+    end_batch = Remembered.end_batch
+    # The second batch of each step stands for one that a survivor has taken over.
+    monkeypatch.setattr(Remembered, "end_batch", lambda self, _: end_batch(self, 1))
+    top = f"{change}; scale = torch.as_tensor(own).sum().item()"
+
+    own = run_as_launched(TOP + lines(f"own = {before}", top=top, header=ACCUMULATING))["own"]
+
+    assert torch.as_tensor(own).sum() == STEPS
+
+
+def test_a_mean_of_accumulated_batches_is_no_count(result_of):
+    text = lines("mean = 0", top="mean = 0.9 * mean + measure() / 99; scale = mean", header=ACCUMULATING)
+
+    assert result_of(text, restart=RESTART) == result_of(text)
+
+
 def test_alone_nothing_is_refused(tmp_path):
     (script := tmp_path / "train.py").write_text(text := TOP + REFUSED["enumerate for the loss"][0])
     exec(compile(text, script, "exec"), variables := {"__name__": "__main__"})
@@ -335,9 +438,10 @@ def test_alone_nothing_is_refused(tmp_path):
 
 
 NAMES = st.sampled_from("abc")
-TERMS = NAMES | st.sampled_from(["1", "2", "step", "measure()"])
+TERMS = NAMES | st.sampled_from(["0", "1", "2", "step", "measure()"])
 STATEMENTS = st.recursive(
     st.builds("{} = {}".format, NAMES, TERMS)
+    | st.builds("{} = {} < {}".format, NAMES, TERMS, TERMS)
     | st.builds("{} += {} % 3".format, NAMES, TERMS)
     | st.builds("{} = max({}, {})".format, NAMES, TERMS, TERMS)
     | st.builds("save(f'{{{}}}.pt')".format, TERMS)
