@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import NamedTuple
 
 from elastic_train.replica.script.scopes import Variable
+
+SAVES = "the weights that it saves"
+"""``Effect.what`` of a save."""
 
 
 class Origin(Enum):
@@ -56,17 +59,22 @@ class Effect(NamedTuple):
     """What decides when it happens, if once more makes a difference, as with a save or a schedule's step."""
 
 
-class Round(NamedTuple):
+@dataclass
+class Round:
     """What the script does for one batch."""
 
-    changes: Mapping[Variable, Sequence[Assignment]]
-    effects: Sequence[Effect]
-    together: Sequence[Sources]
+    changes: dict[Variable, list[Assignment]] = field(default_factory=dict)
+    effects: list[Effect] = field(default_factory=list)
+    together: list[Sources] = field(default_factory=list)
     """Of each quotient, and of each index with what it indexes."""
-    enumerated: Variable | None
+    enumerated: Variable | None = None
     """That in which the loop itself counts, as by ``enumerate``."""
-    beside_weights: Sources
+    beside_weights: Sources = frozenset()
     """Of all that it saves together with them."""
+    file_names: set[Variable | None] = field(default_factory=set)
+    """The variables that it hands to a save."""
+    configuring: Sources = frozenset()
+    """The conditions of what it does to the model and no state has, such as ``model.apply``."""
 
 
 def without_set_up(tests: Sources, variable: Variable, data: Sources) -> Sources:

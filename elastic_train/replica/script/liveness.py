@@ -29,7 +29,9 @@ def is_variable_live(name: str, key: str = "", function: str = "", *, is_in_clos
         return True
     owners = [each for each in frames if name in _own_names(each) and function in ("", each.f_code.co_name)]
     if not owners:
-        return _is_live(followed, [each for each in frames if name in each.f_globals and name not in _own_names(each)])
+        users = [each for each in frames if name in each.f_globals and name not in _own_names(each)]
+        # The loop may not yet have assigned it.
+        return _is_live(followed, users or [each for each in frames if each.f_globals.get("__name__") == "__main__"])
     inner = [each for each in frames[: frames.index(owners[0])] if name in each.f_code.co_freevars]
     return _is_live(followed, [*inner, owners[0]], is_local=True)
 

@@ -18,14 +18,13 @@ import numpy as np
 import torch
 
 from elastic_train.config import ConfigError
-from elastic_train.replica.script.dependence import Origin, Round, Sources, Tested, without_set_up
+from elastic_train.replica.script.dependence import SAVES, Origin, Round, Sources, Tested, without_set_up
 from elastic_train.replica.script.liveness import is_variable_live, line_of
 from elastic_train.replica.script.round_walk import Evaluate, follow_round
 from elastic_train.replica.script.scopes import Variable
 from elastic_train.replica.script.state_encoding import MISSING
 from elastic_train.replica.script.variables import OWN_TRAINER, is_installed, script_frames
 
-_NO_ROUND = Round({}, [], [], None, frozenset())
 _PLAIN = (type(None), bool, int, float, str, PosixPath, np.float32, np.float64, np.int64, np.ndarray, torch.Tensor)
 _LOOKED_AT, _MOST_NUMBERS = 16, 1 << 16
 """The entries of a container that tell whether it is plain, and the largest tensor that each batch copies."""
@@ -34,22 +33,19 @@ _LOOKED_AT, _MOST_NUMBERS = 16, 1 << 16
 class Remembered:
     """Those that are not in the script's state. Make it when the script asks for its first batch."""
 
-    def __init__(self, loop: Round = _NO_ROUND, carried: Container[int] = ()) -> None:
+    def __init__(self, loop: Round | None = None, carried: Container[int] = ()) -> None:
         """``carried`` are the ids of the objects that travel anyway.
 
         Raises:
             ConfigError: a restart would change the script's result all the same.
         """
-        choice = _Choice(loop)
-        if refusal := next(choice.refusals(carried), ""):
+        choice = _Choice(loop or Round(), carried)
+        if refusal := next(choice.refusals(), ""):
             raise ConfigError(refusal)
-        self._variables = {
-            each.path: each
-            for each in (*choice.needed, *choice.wanted)
-            if id(each.owner) not in carried and id(each.read()) not in carried
-        }
+        self._variables = {each.path: each for each in (*choice.needed, *choice.wanted) if not choice.travels(each)}
         self._needs = {each.path: f"`{each.path}` ({choice.line(each)}) for {to}" for each, to in choice.needed.items()}
-        self._counts = {each.path for each in choice.needed if choice.only_counts(each)}
+        self._counts = {each.path for each, to in choice.needed.items() if to != SAVES and choice.only_counts(each)}
+        self._sums = {path for path, each in self._variables.items() if choice.grows_with_batches(each)}
         self._undo: dict[str, tuple[Any, Callable[[], object]]] = {}
         """By path: the value when the batch began, and what takes back a change to that in place."""
         self.has_made_no_step = False
@@ -83,10 +79,11 @@ class Remembered:
         )
 
     def begin_batch(self) -> None:
-        self._undo = {path: (value, _undoing(value)) for path, value in self.values().items()}
+        values = {path: self._variables[path].read() for path in self._sums}
+        self._undo = {path: (value, _undoing(value)) for path, value in values.items()}
 
     def end_batch(self, passes: int) -> None:
-        """Take back what a batch has changed that has ended no step. A survivor has more than the script expects.
+        """Take back what a batch has added that has ended no step. A survivor has more than the script expects.
 
         Raises:
             ConfigError: with several ``passes`` in each step, no number of batches is the expected one.
@@ -105,7 +102,7 @@ class Remembered:
 
     def release(self) -> None:
         """Let the script free them."""
-        self._variables, self._undo = {}, {}
+        self._variables, self._undo, self._sums = {}, {}, set()
 
     def _write(self, path: str, value: Any) -> None:
         write = self._variables[path].write
@@ -116,23 +113,27 @@ class Remembered:
 class _Choice:
     """Of the variables that must travel."""
 
-    def __init__(self, loop: Round) -> None:
-        self._loop = loop
-        self._changes = {each: changes for each, changes in loop.changes.items() if not self._is_timer(each)}
+    def __init__(self, loop: Round, carried: Container[int]) -> None:
+        self._loop, self._carried = loop, carried
+        self._changes = {
+            each: changes
+            for each, changes in loop.changes.items()
+            if not (self._is_timer(each) or self._is_switch(each))
+        }
         self.needed: dict[Variable, str] = {}
         """With what depends on each."""
         self._read_later: dict[Variable, str] = {}
         """Likewise, of those that one step assigns and a later one reads."""
         self._seen: set[tuple[Variable, bool, bool]] = set()
-        for effect in loop.effects:
+        for effect in sorted(loop.effects, key=lambda each: each.what == SAVES):
             self._follow(effect.occasions, effect.what, lasts=True)
             self._follow(effect.data, effect.what, lasts=False)
         # The lines after the loop may choose a file by a record.
         leading = [*self.needed, *filter(self._is_record, self._changes)]
+        leading = [each for each in leading if not self.travels(each)]
         for variable, what in list(self.needed.items()):
-            for other in self._companions(variable):
-                # A count's may serve a log, and an attribute may be scratch.
-                if other.path.isidentifier() and not (self._adds_up(variable) and self._is_of_first(other)):
+            for other in self._companions(variable) if variable in leading else ():
+                if self._is_missed(other, variable):
                     self.needed.setdefault(other, what)
         saved = [each for each in self._changes if each in loop.beside_weights and self.only_counts(each)]
         wanted = [*self._read_later, *(each for each in saved if not any(self._controlled_by(each)))]
@@ -140,16 +141,16 @@ class _Choice:
         self.wanted = list(filter(_is_live, dict.fromkeys(wanted)))
         """Those that travel while they are plain, and otherwise are likely to be a cache."""
 
-    def refusals(self, carried: Container[int]) -> Iterator[str]:
+    def refusals(self) -> Iterator[str]:
         if any(Origin.OLD_FIRST in each.occasions for each in self._loop.effects):
             yield (
                 "the script saves its weights by what run.is_first was before the loop, but another replica takes over "
                 "when the first fails: write `if run.is_first:` in the loop"
             )
         for variable, what in self._read_later.items():
-            is_missed = all(Origin.MOMENT in each.conditions for each in self._changes[variable])
-            is_object = not (_is_unset(variable) or _is_plain(variable.read()) or id(variable.read()) in carried)
-            if is_missed and is_object and _is_live(variable):
+            is_at_moments = all(Origin.MOMENT in each.conditions for each in self._changes[variable])
+            is_object = not (_is_unset(variable) or _is_plain(variable.read()) or self.travels(variable))
+            if what != SAVES and is_at_moments and is_object and _is_live(variable):
                 yield (
                     f"the script assigns `{variable.path}` for {what} at certain steps ({self.line(variable)}), which "
                     "a restarted replica may have missed: choose it in each step, as under `if run.step_number > 100:`"
@@ -171,6 +172,15 @@ class _Choice:
     def line(self, variable: Variable) -> str:
         return self._loop.changes[variable][0].line
 
+    def travels(self, variable: Variable) -> bool:
+        """Return whether it does so anyway."""
+        return id(variable.owner) in self._carried or id(variable.read()) in self._carried
+
+    def grows_with_batches(self, variable: Variable) -> bool:
+        """Unlike what a guard such as ``if not done:`` lets happen only once."""
+        tested = {each for change in self._loop.changes[variable] for each in _variables_in(change.conditions)}
+        return self._adds_up(variable) and not any(map(self._is_guard, tested & self._loop.changes.keys()))
+
     def only_counts(self, variable: Variable) -> bool:
         """Unlike a sum that is reset, or a mean of rewards."""
         changes = self._loop.changes[variable]
@@ -189,7 +199,7 @@ class _Choice:
             # Any other guard only spares work that a restarted script must do again, as `if epoch != last_epoch`.
             if adds_up or (is_guard and not self._is_lazy(variable) and (matters or self._is_latch(variable))):
                 self.needed.setdefault(variable, what)
-            elif not is_guard or not any(self._controlled_by(variable)):
+            elif not is_guard or not (type(variable.read()) is dict or any(self._controlled_by(variable))):
                 self._read_later.setdefault(variable, what)
             for change in self._changes[variable]:
                 self._follow(change.data, what, lasts=lasts)
@@ -199,6 +209,18 @@ class _Choice:
         """Return what a restarted script would miss because it has this one, such as the step of the lowest loss."""
         others = self._controlled_by(variable)
         return [each for each in others if (each in self._changes or _is_unset(each)) and _is_live(each)]
+
+    def _is_missed(self, companion: Variable, variable: Variable) -> bool:
+        """Return whether a script cannot go on without it. Any other is likely to serve a log."""
+        if not (companion.path.isidentifier() and _is_unset(companion)):
+            return False
+        if self._is_of_first(companion):
+            is_name = companion.read() is MISSING or companion in self._loop.file_names
+            return is_name and not self._adds_up(variable)
+        if self._is_guard(variable) and not self._is_latch(variable):
+            return True
+        set_up = Tested(variable, is_for_beginning=True)
+        return companion.read() is MISSING or any(set_up in each.conditions for each in self._loop.changes[companion])
 
     def _sums_with(self, count: Variable) -> list[Variable]:
         """Without those a mean of losses would be the sum since the restart over the count of the whole run."""
@@ -216,18 +238,26 @@ class _Choice:
 
     def _is_guard(self, variable: Variable) -> bool:
         """Return whether its own value decides when it changes."""
-        changes = self._changes[variable]
-        return variable.read() is not MISSING and all(variable in _variables_in(each.conditions) for each in changes)
+        tests = [_variables_in(each.conditions) for each in self._loop.changes.get(variable, ())]
+        return variable.read() is not MISSING and all(variable in each for each in tests)
 
     def _is_lazy(self, variable: Variable) -> bool:
         """As ``if mask is None:``, or a dict of masks."""
         changes = self._changes[variable]
-        if variable.read() is None:
-            is_tested = any(Tested(variable, is_for_beginning=True) in each.conditions for each in changes)
-            return is_tested and not (
-                self._is_measured(variable) and any(Tested(variable) in c.conditions for c in changes)
-            )
-        return issubclass(type(variable.read()), dict) and not self._is_measured(variable)
+        is_tested = any(Tested(variable, is_for_beginning=True) in each.conditions for each in changes)
+        is_compared = self._is_measured(variable) and any(Tested(variable) in each.conditions for each in changes)
+        return (variable.read() is None or type(variable.read()) is dict) and is_tested and not is_compared
+
+    def _is_switch(self, variable: Variable) -> bool:
+        """Return whether it guards a set-up that a restarted script must make again, and can."""
+        steps = (_variables_in(each.occasions) for each in self._loop.effects if each.what != SAVES)
+        if not self._is_guard(variable) or self._is_latch(variable) or any(variable in each for each in steps):
+            return False
+        # Nothing tells a restarted script how far a count has run down.
+        if any(variable in each.data and Origin.STEP not in each.conditions for each in self._loop.changes[variable]):
+            return False
+        made = (each for each in self._controlled_by(variable) if _is_unset(each) or not _is_plain(each.read()))
+        return variable in _variables_in(self._loop.configuring) or any(map(_is_live, made))
 
     def _is_record(self, variable: Variable) -> bool:
         return self._is_guard(variable) and self._is_measured(variable) and not self._is_lazy(variable)
@@ -235,15 +265,16 @@ class _Choice:
     def _is_latch(self, variable: Variable) -> bool:
         """Return whether it changes on an occasion that may not come again."""
         once = {Origin.MEASURE, Origin.MOMENT}
-        return any(once & (each.data | each.conditions) for each in self._changes[variable])
+        return any(once & (each.data | each.conditions) for each in self._loop.changes[variable])
 
     def _is_measured(self, variable: Variable) -> bool:
         return any(Origin.MEASURE in each.data for each in self._changes[variable])
 
     def _is_timer(self, variable: Variable) -> bool:
         """Another process has another clock."""
-        sources = {source for each in self._loop.changes[variable] for source in each.data | each.conditions}
-        return Origin.CLOCK in sources and Origin.MEASURE not in sources
+        changes = self._loop.changes[variable]
+        origins = [(each.data, each.data | each.conditions) for each in changes]
+        return any(Origin.CLOCK in each and Origin.MEASURE not in each for pair in origins for each in pair)
 
     def _is_of_first(self, variable: Variable) -> bool:
         return all(Origin.FIRST in each.data | each.conditions for each in self._loop.changes[variable])

@@ -9,14 +9,23 @@ from __future__ import annotations
 import ast
 import os
 import shutil
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
-from types import FrameType, FunctionType, MappingProxyType, MethodType
+from types import BuiltinFunctionType, FrameType, FunctionType, MappingProxyType, MethodType
 from typing import Any, NamedTuple
 
 import torch
 
-from elastic_train.replica.script.dependence import Assignment, Effect, Origin, Round, Sources, Tested, without_set_up
+from elastic_train.replica.script.dependence import (
+    SAVES,
+    Assignment,
+    Effect,
+    Origin,
+    Round,
+    Sources,
+    Tested,
+    without_set_up,
+)
 from elastic_train.replica.script.running_source import tree_of
 from elastic_train.replica.script.scopes import Scope, Variable, Variables, own_function
 from elastic_train.replica.script.source_walk import name_of
@@ -32,10 +41,11 @@ _MOST_LINES, _DEPTH = 5000, 6
 _CLOCKS = ("time", "monotonic", "perf_counter", "time_ns", "now")
 _ADDING = ("append", "appendleft", "extend", "add_", "sub_", "mul_", "div_", "lerp_", "addcmul_")
 _OF_CONTAINERS = ("insert", "pop", "popleft", "heappush", "heappop", "heappushpop", "heapreplace", "insort")
-_OVERWRITING = ("clear", "copy_", "zero_", "fill_")
+_OVERWRITING = ("clear", "copy_", "zero_", "fill_", "fill")
 _UPDATING = (*_ADDING, "copy_", "zero_", "fill_", "clamp_", "step", "update", "update_parameters", "load_state_dict")
 _OF_PARTS = ("parameters", "named_parameters", "modules", "named_modules", "buffers", "values", "items", "detach")
-_OF_LAYOUT = ("len", "shape", "size", "device", "dtype")
+_OF_LAYOUT = ("len", "shape", "size", "numel", "dim", "device", "dtype")
+_CONFIGURING = ("train", "eval", "apply", "requires_grad_", "to", "setattr", "gradient_checkpointing_enable")
 _PICKLING = ("pickle", "cloudpickle", "dill", "joblib")
 _SAVING_WEIGHTS = ("save_pretrained", "save_model", "save_state", "save_checkpoint")
 _MOVING_FILES = (shutil.copy, shutil.copy2, shutil.copyfile, shutil.copytree, shutil.move, os.replace, os.rename)
@@ -90,10 +100,7 @@ class _Walk:
         self._passed: Sources = frozenset()
         """Of those under which the script would have left before this line."""
         self._line, self._has_saved = "", False
-        self._changes: dict[Variable, list[Assignment]] = defaultdict(list)
-        self._effects: list[Effect] = []
-        self._together: list[Sources] = []
-        self._saved: Sources = frozenset()
+        self._round = Round()
         self._names_of_first = _names_of_first(tree_of(frame.f_code.co_filename))
 
     @property
@@ -101,20 +108,19 @@ class _Walk:
         return self._around | self._passed
 
     def round(self, loop: ast.For | ast.While, evaluate: Evaluate | None) -> Round:
-        count = None
         if isinstance(loop, ast.For):
             self._assign(loop.target, _Value(frozenset([Origin.MEASURE])))
             targets, at = getattr(loop.target, "elts", ()), self._place_of_count(loop.iter)
             if at is not None and at < len(targets):
-                count = Variable(ast.unparse(targets[at]))
+                self._round.enumerated = count = Variable(ast.unparse(targets[at]))
                 self._assign(targets[at], _Value(frozenset([count]), variable=count))
         # The loop assigns its own variables anew in each round.
-        self._changes.clear()
+        self._round.changes.clear()
         self._run(loop.body)
         self._values, self._around, self._passed = {}, frozenset([Origin.FIRST]), frozenset()
         self._lines_left = _MOST_LINES
         self._enter(_Value(known=evaluate), [], {})
-        return Round(dict(self._changes), self._effects, self._together, count, self._saved)
+        return self._round
 
     def _place_of_count(self, values: ast.expr) -> int | None:
         """Return it among the loop's variables, also behind a progress bar."""
@@ -221,8 +227,9 @@ class _Walk:
                     self._affect("the optimizer or the weights", value.sources, lasts=is_arithmetic)
                 elif owner.is_part and Origin.FIRST not in self._conditions:
                     # Without the conditions, since a script sets and resets many for an evaluation.
+                    self._round.configuring |= self._conditions
                     stays = {variable} if variable and Origin.MOMENT in self._conditions else set()
-                    self._effects.append(Effect("the model", value.sources | stays, frozenset()))
+                    self._round.effects.append(Effect("the model", value.sources | stays, frozenset()))
                 if variable:
                     self._change(variable, value, is_arithmetic)
                 else:
@@ -231,10 +238,10 @@ class _Walk:
                     self._change_in_place(whole, owner, owner.sources | sources, is_added)
 
     def _change(self, variable: Variable, value: _Value, is_arithmetic: bool) -> None:
-        is_counted_on = variable in value.sources and value.variable is None
-        self._values[variable] = value._replace(variable=variable) if is_counted_on else value
+        self._values[variable] = value._replace(variable=value.variable or variable)
         if variable.write:
-            self._changes[variable].append(Assignment(value.sources, self._conditions, is_arithmetic, self._line))
+            change = Assignment(value.sources, self._conditions, is_arithmetic, self._line)
+            self._round.changes.setdefault(variable, []).append(change)
 
     def _change_in_place(self, node: ast.expr, old: _Value, sources: Sources, is_arithmetic: bool) -> None:
         if old.is_part:
@@ -247,7 +254,9 @@ class _Walk:
     def _affect(self, what: str, sources: Sources, *, lasts: bool) -> None:
         # What one replica does to its model, as to draw samples, is no part of the training.
         if Origin.FIRST not in self._conditions:
-            self._effects.append(Effect(what, sources | self._conditions, self._conditions if lasts else frozenset()))
+            self._round.effects.append(
+                Effect(what, sources | self._conditions, self._conditions if lasts else frozenset())
+            )
 
     # -- expressions
 
@@ -255,6 +264,8 @@ class _Walk:
         match node:
             case None | ast.Lambda():
                 return _Value()
+            case ast.Constant(str(text)):
+                return _Value(known=text)
             case ast.Name(name):
                 return self._read(self._scope(name))
             case ast.Attribute(_, "is_first"):
@@ -263,7 +274,7 @@ class _Walk:
                 return _Value(frozenset([Origin.STEP]))
             case ast.Attribute(whole, "data") if issubclass(type((tensor := self._value(whole)).known), torch.Tensor):
                 return tensor
-            case ast.Attribute(whole, name) | ast.Call(ast.Name(name), [whole]) if name in _OF_LAYOUT:
+            case ast.Attribute(whole, name) if name in _OF_LAYOUT:
                 return _Value(self._part_of(self._value(whole), node).sources - {Origin.MEASURE})
             case ast.Compare():
                 return _Value(self._comparison(node))
@@ -287,7 +298,7 @@ class _Walk:
                 return self._comprehension(node, node.generators)
         sources = self._sources(ast.iter_child_nodes(node))
         if isinstance(getattr(node, "op", None), ast.Div):
-            self._together.append(sources)
+            self._round.together.append(sources)
         return _Value(sources)
 
     def _sources(self, nodes: Iterable[ast.AST | None]) -> Sources:
@@ -310,6 +321,8 @@ class _Walk:
         match node.comparators:
             case [ast.Constant(0 | 1 | None)]:
                 sources = self._test(node.left)
+            case [keys] if isinstance(node.ops[0], ast.In | ast.NotIn):
+                sources = self._value(node.left).sources | self._test(keys)
             case _:
                 sources = self._sources([node.left, *node.comparators])
         is_moment = Origin.STEP in sources and isinstance(node.ops[0], ast.Eq | ast.In)
@@ -381,7 +394,7 @@ class _Walk:
         if (variable := self._member(owner, node)) is None:
             sources = owner.sources | self._sources([index])
             if index is not None:
-                self._together.append(sources)
+                self._round.together.append(sources)
             return _Value(sources, is_part=owner.is_part)
         value = self._read(variable)
         if type(value.known) is property:
@@ -402,7 +415,8 @@ class _Walk:
         values = [receiver or function, *given, *named.values()]
         sources = _joined([_Value(), *values]).sources
         if name == "backward" or (name == "step" and is_own_module(type(values[0].known).__module__)):
-            self._affect("the loss", sources, lasts=False)
+            weight = [each for key, each in named.items() if key in ("loss", "weight", "gradient")]
+            self._affect("the loss", _joined([values[0], *given, *weight]).sources, lasts=False)
             return _Value()
         self._note_save(call.func, function, values)
         if name in _OF_CONTAINERS:
@@ -411,10 +425,14 @@ class _Walk:
                     self._change_in_place(whole, each, sources, is_arithmetic=True)
         elif receiver is not None and isinstance(call.func, ast.Attribute):
             self._note_method(call.func, receiver, named, sources)
-        if name in _CLOCKS:
+        if (function.known.__name__ if type(function.known) is BuiltinFunctionType else name) in _CLOCKS:
             sources |= {Origin.CLOCK}
         if any(each.is_part for each in values):
             sources |= {Origin.MEASURE}
+        if name in _CONFIGURING or name.startswith(("register_", "set_", "enable_", "disable_")):
+            self._round.configuring |= self._conditions
+        if name in _OF_LAYOUT:
+            sources -= {Origin.MEASURE}
         if "state_dict" in name:
             sources |= {Origin.WEIGHTS}
         is_view = name in (*_OF_PARTS, *_ADDING, "zip", "enumerate", "list") and any(
@@ -425,6 +443,8 @@ class _Walk:
     def _callee(self, node: ast.expr) -> tuple[_Value, _Value | None]:
         """Return the function, and the object on which it is called."""
         match node:
+            case ast.Call(ast.Name("getattr"), [whole, key, *_]) if type(text := self._value(key).known) is str:
+                return self._callee(ast.Attribute(whole, text))
             case ast.Attribute(ast.Call(ast.Name("super")), name) if self._calls[-1].arguments:
                 receiver = self._calls[-1].arguments[0]
                 kinds = type(receiver.known).__mro__
@@ -453,12 +473,14 @@ class _Walk:
         """What is saved beside the weights, such as a list of losses, does not count."""
         others = [each for each in values if not (each.is_part or Origin.WEIGHTS in each.sources)]
         writes = name_of(node).startswith("save") or name_of(getattr(node, "value", node)) in _PICKLING
-        saves = name_of(node) in _SAVING_WEIGHTS or (writes and len(others) < len(values))
+        is_tokenizer = name_of(node) == "save_pretrained" and not _may_be_model(values[0].known)
+        saves = (name_of(node) in _SAVING_WEIGHTS and not is_tokenizer) or (writes and len(others) < len(values))
         self._has_saved |= saves
         if saves or (self._has_saved and any(function.known is each for each in _MOVING_FILES)):
             names = _joined([_Value(), *others]).sources
-            self._saved |= _joined([_Value(), *values]).sources
-            self._effects.append(Effect("the weights that it saves", names, self._conditions))
+            self._round.file_names.update(each.variable for each in others)
+            self._round.beside_weights |= _joined([_Value(), *values]).sources
+            self._round.effects.append(Effect(SAVES, names, self._conditions))
 
     def _enter(self, function: _Value, given: Sequence[_Value], named: Mapping[str, _Value]) -> _Value | None:
         """Walk a function of the script's own and return its result; None for any other."""
@@ -507,6 +529,10 @@ def _bound(receiver: _Value, name: str, kinds: Iterable[type]) -> _Value | None:
     return _Value(known=_Method(function, receiver)) if type(function) is FunctionType else None
 
 
+def _may_be_model(value: Any) -> bool:
+    return value is MISSING or issubclass(type(value), torch.nn.Module)
+
+
 def _names_of_first(tree: ast.Module) -> set[str]:
     """Return those that a script gives to ``run.is_first``."""
     assignments = (node for node in ast.walk(tree) if isinstance(node, ast.Assign))
@@ -515,4 +541,4 @@ def _names_of_first(tree: ast.Module) -> set[str]:
 
 def _is_at_beginning(value: Any) -> bool:
     """Unlike the value of a count that runs down to 0."""
-    return value is None or value is MISSING or (type(value) in (bool, int) and value <= 1)
+    return value is None or value is MISSING or type(value) is dict or (type(value) in (bool, int) and value <= 1)

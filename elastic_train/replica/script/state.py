@@ -176,7 +176,7 @@ class ScriptState:
 
     def plain_values(self) -> list[str]:
         """Return all but the tensors, of what the script itself has put into its state."""
-        return [entry.plain for entry in self.entries(()).values()]
+        return [entry.plain for name, entry in self.entries(()).items() if not name.startswith(_REMEMBERED)]
 
     def export(self, copies: Iterable[str] | None = None) -> dict[str, torch.Tensor]:
         # As bytes, because a snapshot with an infinite number counts as damaged.

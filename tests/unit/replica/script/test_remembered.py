@@ -115,6 +115,9 @@ CARRIED = {
         RECORD + "best = copy.deepcopy(model.state_dict()); torch.save(best, out / 'best')",
         after="model.load_state_dict(best)",
     ),
+    "with a file for the save": lines(
+        "lowest = 9", RECORD + "with open(out / 'best', 'wb') as file: torch.save(model.state_dict(), file)"
+    ),
     "behind a continue": lines("lowest = 9", "if measure() >= lowest: continue\nlowest = measure(); save()"),
     "by max": lines(
         AS_IMAGENET,
@@ -202,6 +205,10 @@ CARRIED = {
     "a setting of one step": lines(
         "model.bonus = 1\nbonus = vars(model).get", "if step == 3: model.bonus = 2", top="scale = bonus('bonus')"
     ),
+    "a hook by its name": lines(NOAM + "def fire(name): getattr(noam, name)()", "fire('advance')"),
+    "a count that renews a meter": lines(
+        "it, meter = 0, slice(0)", "it += 1\nif it % 4 == 0: use(meter); meter = slice(0)", top="scale = it"
+    ),
     "done once": lines("done = False", "if step > 2 and not done: optimizer.param_groups[0]['lr'] /= 2; done = True"),
 }
 
@@ -274,6 +281,28 @@ LEFT_ALONE = {
     "a named first batch": lines(
         top="is_new = i == 0\nif is_new: mask = torch.ones(())\nscale = mask", header=ENUMERATED
     ),
+    "a switch for each epoch": lines(
+        "last = -1",
+        top="if run.step_number // 4 != last:\n"
+        "    last = run.step_number // 4; model.train(last < 1); torch.save(model, os.devnull)\n"
+        "scale = last + int(vars(model)['training'])",
+    ),
+    "a bar for each epoch": lines(
+        "last, bar = -1, None", "if step // 4 != last: last, bar = step // 4, slice(0); save()\nuse(bar.stop)"
+    ),
+    "a cache of features": lines(
+        "cache = {}",
+        top="key = x.sum().item()\nif key not in cache: cache[key] = slice(key)\nscale = cache[key].stop",
+        header=f"x in {BATCHES}",
+    ),
+    "the best or by the clock": lines(
+        "from timeit import default_timer as timer\nlast = timer()",
+        "if run.is_first and (measure() == 0 or timer() - last > 600): save(); last = timer()",
+    ),
+    "a tokenizer that is saved once": lines(
+        "tokenizer, done = types.SimpleNamespace(save_pretrained=use), False",
+        "if run.is_first and not done: tokenizer.save_pretrained(out); done = True",
+    ),
     "a file of figures": lines(body="torch.save(measure(), os.devnull + '' * i)", header=ENUMERATED),
 }
 
@@ -316,6 +345,10 @@ REFUSED = {
             "judge = torch.nn.L1Loss()", "if step == 3: judge = torch.nn.MSELoss()", top="scale = judge(*torch.eye(2))"
         ),
         "assigns `judge` for the loss at certain steps",
+    ),
+    "enumerate for a branch": (
+        lines(top="early = i < 8\nif early: scale = 0.1", header=ENUMERATED),
+        "`i` for the loss",
     ),
     "enumerate for the loss": (lines(top="scale = i", header=ENUMERATED), "`i` for the loss.*run.step_number"),
     "enumerate for a schedule": (
@@ -422,6 +455,14 @@ def test_a_batch_that_ends_no_step_is_not_counted(before, change, run_as_launche
     own = run_as_launched(TOP + lines(f"own = {before}", top=top, header=ACCUMULATING))["own"]
 
     assert torch.as_tensor(own).sum() == STEPS
+
+
+def test_a_guard_is_not_taken_back_without_what_it_guards(run_as_launched, monkeypatch):
+    end_batch = Remembered.end_batch
+    monkeypatch.setattr(Remembered, "end_batch", lambda self, _: end_batch(self, 1))
+    top = "if run.step_number > 3 and not done: done = True; rate /= 2\nscale = rate"
+
+    assert run_as_launched(TOP + lines("done, rate = False, 1", top=top, header=ACCUMULATING))["rate"] == 0.5
 
 
 def test_a_mean_of_accumulated_batches_is_no_count(result_of):
