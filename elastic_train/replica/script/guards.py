@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Container, Iterable
+from collections.abc import Callable, Container, Iterable
 from typing import Any
 
 from torch import nn
@@ -14,7 +14,6 @@ from elastic_train.replica.script.matrices import Matrices
 from elastic_train.replica.script.once_a_step import OnceAStep
 from elastic_train.replica.script.other_optimizers import OtherOptimizers
 from elastic_train.replica.script.remembered import Remembered, find_remembered
-from elastic_train.replica.script.round_walk import Evaluate
 from elastic_train.replica.script.state import ScriptState
 from elastic_train.replica.script.step import ScriptStep
 from elastic_train.replica.script.variables import Found, reached_from, script_variables
@@ -34,7 +33,7 @@ class Guards:
         group: ReplicaGroup,
         *,
         data: Iterable[Any],
-        evaluate: Evaluate | None,
+        evaluate: Callable[[], object] | None,
         is_alone: bool,
     ) -> None:
         """
@@ -75,26 +74,22 @@ class Guards:
         self.copies.release()
         self.remembered.release()
 
-    def _find_remembered(self, evaluate: Evaluate | None, in_state: list[Any]) -> Remembered:
+    def _find_remembered(self, evaluate: Callable[[], object] | None, in_state: list[Any]) -> Remembered:
         optimizers = list(self._parts.optimizers)
         groups = [group for each in optimizers for group in each.param_groups]
         copies = self.copies.all_present()
         stepped = [each for each in in_state if not isinstance(each, dict | list | tuple | deque)]
         parts = [*self._model.modules(), *optimizers, *groups, *stepped, *copies, *self._data]
         carried = [*groups, *in_state, *copies, *self._data, *self._trained()]
-        return find_remembered(
-            evaluate, *({id(each) for each in objects if each is not None} for objects in (parts, carried))
-        )
+        return find_remembered(evaluate, _ids(parts), _ids(carried))
 
     def _variables(self) -> dict[str, Any]:
         hooks = [[*each._optimizer_step_post_hooks.values()] for each in self._parts.optimizers]
         return script_variables() | {"the optimizers' hooks": hooks}
 
     def _in_state(self) -> list[Any]:
-        return [
-            each.value
-            for each in reached_from({"state": self._entries}, [*self._parts.optimizers, *self._data, self._model])
-        ]
+        known = [*self._parts.optimizers, *self._data, self._model]
+        return [each.value for each in reached_from({"state": self._entries}, known)]
 
     def _not_carried(self, without: Container[str]) -> list[Found]:
         carried = [*self._in_state(), *self.copies.present(), *self.remembered.values().values()]
@@ -106,3 +101,7 @@ class Guards:
 
     def _carried(self) -> list[Any]:
         return [each for entry in self._own.entries().values() for each in entry.numbers]
+
+
+def _ids(objects: Iterable[Any]) -> set[int]:
+    return {id(each) for each in objects if each is not None}

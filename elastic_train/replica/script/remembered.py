@@ -20,7 +20,7 @@ import torch
 from elastic_train.config import ConfigError
 from elastic_train.replica.script.dependence import SAVES, Origin, Round, Sources, Tested, without_set_up
 from elastic_train.replica.script.liveness import is_variable_live, line_of
-from elastic_train.replica.script.round_walk import Evaluate, follow_round
+from elastic_train.replica.script.round_walk import follow_round
 from elastic_train.replica.script.scopes import Variable
 from elastic_train.replica.script.state_encoding import MISSING
 from elastic_train.replica.script.variables import OWN_TRAINER, is_installed, script_frames
@@ -280,7 +280,9 @@ class _Choice:
         return all(Origin.FIRST in each.data | each.conditions for each in self._loop.changes[variable])
 
 
-def find_remembered(evaluate: Evaluate | None, parts: Container[int], carried: Container[int]) -> Remembered:
+def find_remembered(
+    evaluate: Callable[[], object] | None, parts: Container[int], carried: Container[int]
+) -> Remembered:
     """Return those of the loop that asks for a batch. The arguments are as for ``follow_round`` and ``Remembered``."""
     for frame in script_frames(with_trainer=True):
         if frame.f_globals.get("__name__") == OWN_TRAINER:

@@ -32,8 +32,6 @@ from elastic_train.replica.script.source_walk import name_of
 from elastic_train.replica.script.state_encoding import MISSING
 from elastic_train.replica.script.variables import attributes_of, is_own_module
 
-Evaluate = Callable[[], "float | torch.Tensor"]
-
 _MOST_ELEMENTS = 8
 """Of a list of optimizers or callbacks, say."""
 _MOST_LINES, _DEPTH = 5000, 6
@@ -77,7 +75,7 @@ class _Call(NamedTuple):
 
 
 def follow_round(
-    frame: FrameType, loop: ast.For | ast.While, evaluate: Evaluate | None, parts: Container[int]
+    frame: FrameType, loop: ast.For | ast.While, evaluate: Callable[[], object] | None, parts: Container[int]
 ) -> Round:
     """``parts`` are the ids of the objects whose change is an effect."""
     variables = Variables()
@@ -107,7 +105,7 @@ class _Walk:
     def _conditions(self) -> Sources:
         return self._around | self._passed
 
-    def round(self, loop: ast.For | ast.While, evaluate: Evaluate | None) -> Round:
+    def round(self, loop: ast.For | ast.While, evaluate: Callable[[], object] | None) -> Round:
         if isinstance(loop, ast.For):
             self._assign(loop.target, _Value(frozenset([Origin.MEASURE])))
             targets, at = getattr(loop.target, "elts", ()), self._place_of_count(loop.iter)
@@ -372,7 +370,8 @@ class _Walk:
         return None
 
     def _any_elements(self, whole: _Value) -> list[_Value]:
-        return self._elements(whole) or [_Value(whole.sources, is_part=whole.is_part)]
+        elements = self._elements(whole) if self._lines_left > 0 else []
+        return elements or [_Value(whole.sources, is_part=whole.is_part)]
 
     def _elements(self, whole: _Value) -> list[_Value]:
         """Return those of a short list of objects."""

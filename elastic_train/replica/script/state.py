@@ -42,6 +42,7 @@ _ENTRIES = "<entries>"
 _COPY = "variable "
 """Begins the name of one of the ``WeightCopies``."""
 _REMEMBERED = "remembered "
+"""Likewise of a variable of ``Remembered``."""
 _TIME_PER_CHECK = 200
 """The training between two searches for problems takes this many times as long as a search."""
 

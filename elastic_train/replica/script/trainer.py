@@ -35,11 +35,12 @@ from elastic_train.replica.rank_setup import lift_collective_timeouts
 from elastic_train.replica.resource_use import ResourceMeter
 from elastic_train.replica.script.data import OwnData
 from elastic_train.replica.script.loader import ScriptLoader
-from elastic_train.replica.script.round_walk import Evaluate
 from elastic_train.replica.script.state import ScriptState
 from elastic_train.replica.script.step import ScriptStep, run_evaluation
 from elastic_train.replica.steps import StepParts, Steps
 from elastic_train.replica.training_state import StepCounters, TrainingState
+
+Evaluate = Callable[[], "float | torch.Tensor"]
 
 _NEAR_S = 1.0
 """What a joiner may still have to read while its peers wait."""

@@ -30,8 +30,8 @@ _OWN_PACKAGE, OWN_TRAINER = "elastic_train.", "elastic_train.api.trainer"
 _STANDARD_LIBRARY = sysconfig.get_path("stdlib")
 _OF_THREADS = ("threading", "queue", "concurrent")
 """What their objects hold is on its way, as to a file."""
-_OF_TORCH = {*vars(nn.Module()), "state", "param_groups", "defaults"}
-"""The attributes of every module and optimizer."""
+_OF_MODULES, _OF_OPTIMIZERS = set(vars(nn.Module())), ("state", "param_groups", "defaults")
+"""The attributes that torch gives to all."""
 _OF_COPIES = (dict, list, tuple, deque, bytes, BytesIO, torch.Tensor, nn.Module)
 
 
@@ -211,7 +211,7 @@ def _inside(outer: Found) -> Iterator[Found]:
     elif not kind.__dictoffset__ and is_dataclass(kind):
         yield from (Found(f"{path}.{each.name}", getattr(value, each.name), None, each.name) for each in fields(kind))
     elif issubclass(kind, torch.optim.Optimizer):
-        yield from _added(path, value)
+        yield from (each for each in _added(path, value) if each.attribute not in _OF_OPTIMIZERS)
     elif not issubclass(kind, torch.Tensor):
         yield from _attributes(path, value)
 
@@ -226,7 +226,7 @@ def _added(path: str, owner: Any) -> list[Found]:
     return [
         each
         for each in _attributes(path, owner)
-        if each.attribute not in _OF_TORCH
+        if each.attribute not in _OF_MODULES
         and (each.attribute[0] != "_" or issubclass(type(each.value), _OF_COPIES) or _is_of_script(type(each.value)))
     ]
 
