@@ -7,13 +7,12 @@ reads it. Without the source it counts as live.
 from __future__ import annotations
 
 import ast
-import inspect
 from collections.abc import Iterable, Sequence
 from types import FrameType
 
 from elastic_train.replica.script.running_source import files_with, having, tree_of
 from elastic_train.replica.script.source_walk import Followed, Line, may_be_read
-from elastic_train.replica.script.variables import OWN_TRAINER, is_installed, locals_of, script_frames
+from elastic_train.replica.script.variables import OWN_TRAINER, is_installed, local_names, locals_of, script_frames
 
 
 def is_variable_live(name: str, key: str = "", function: str = "", *, is_in_closure: bool = False) -> bool:
@@ -27,9 +26,9 @@ def is_variable_live(name: str, key: str = "", function: str = "", *, is_in_clos
     followed, frames, function = Followed(name, key), script_frames(), "" if is_in_closure else function
     if is_in_closure and all(name not in each.f_code.co_cellvars for each in frames):
         return True
-    owners = [each for each in frames if name in _own_names(each) and function in ("", each.f_code.co_name)]
+    owners = [each for each in frames if name in local_names(each) and function in ("", each.f_code.co_name)]
     if not owners:
-        users = [each for each in frames if name in each.f_globals and name not in _own_names(each)]
+        users = [each for each in frames if name in each.f_globals and name not in local_names(each)]
         # The loop may not yet have assigned it.
         return _is_live(followed, users or [each for each in frames if each.f_globals.get("__name__") == "__main__"])
     inner = [each for each in frames[: frames.index(owners[0])] if name in each.f_code.co_freevars]
@@ -59,11 +58,6 @@ def _is_live(
         return any(len(line.nodes) == 1 for line in lines) or may_be_read(followed, lines, scopes)
     except RecursionError:
         return True
-
-
-def _own_names(frame: FrameType) -> tuple[str, ...]:
-    code = frame.f_code
-    return code.co_varnames + code.co_cellvars if code.co_flags & inspect.CO_OPTIMIZED else ()
 
 
 def line_of(frame: FrameType) -> Line:

@@ -300,7 +300,7 @@ class _Walk:
         return _Value(sources)
 
     def _sources(self, nodes: Iterable[ast.AST | None]) -> Sources:
-        return _joined([_Value(), *map(self._value, nodes)]).sources
+        return _sources_of(map(self._value, nodes))
 
     def _comprehension(self, node: ast.AST, loops: Sequence[ast.comprehension]) -> _Value:
         outer = self._scope
@@ -412,10 +412,10 @@ class _Walk:
         if result := self._enter(function, given, named):
             return result
         values = [receiver or function, *given, *named.values()]
-        sources = _joined([_Value(), *values]).sources
+        sources = _sources_of(values)
         if name == "backward" or (name == "step" and is_own_module(type(values[0].known).__module__)):
             weight = [each for key, each in named.items() if key in ("loss", "weight", "gradient")]
-            self._affect("the loss", _joined([values[0], *given, *weight]).sources, lasts=False)
+            self._affect("the loss", _sources_of([values[0], *given, *weight]), lasts=False)
             return _Value()
         self._note_save(call.func, function, values)
         if name in _OF_CONTAINERS:
@@ -476,9 +476,9 @@ class _Walk:
         saves = (name_of(node) in _SAVING_WEIGHTS and not is_tokenizer) or (writes and len(others) < len(values))
         self._has_saved |= saves
         if saves or (self._has_saved and any(function.known is each for each in _MOVING_FILES)):
-            names = _joined([_Value(), *others]).sources
+            names = _sources_of(others)
             self._round.file_names.update(each.variable for each in others)
-            self._round.beside_weights |= _joined([_Value(), *values]).sources
+            self._round.beside_weights |= _sources_of(values)
             self._round.effects.append(Effect(SAVES, names, self._conditions))
 
     def _enter(self, function: _Value, given: Sequence[_Value], named: Mapping[str, _Value]) -> _Value | None:
@@ -496,7 +496,7 @@ class _Walk:
         self._calls.append(_Call(known.__code__.co_filename, self._conditions, [], given))
         self._scope, names = self._variables.of_call(known), source.args
         bound = dict(zip((each.arg for each in names.posonlyargs + names.args), given, strict=False)) | dict(named)
-        rest = _joined([_Value(), *given[len(names.posonlyargs + names.args) :], *named.values()])
+        rest = _Value(_sources_of([*given[len(names.posonlyargs + names.args) :], *named.values()]))
         bound |= {each.arg: rest for each in (names.vararg, names.kwarg) if each}
         own = {each.arg for each in ast.walk(names) if isinstance(each, ast.arg)}
         before, self._values = self._values, dict(self._values)
@@ -507,17 +507,21 @@ class _Walk:
         return _joined(self._calls.pop().results or [_Value()])
 
 
+def _sources_of(values: Iterable[_Value]) -> Sources:
+    return frozenset(each for value in values for each in value.sources)
+
+
 def _joined(values: Sequence[_Value]) -> _Value:
     """Return one that may be any of them."""
     if len(values) == 1:
         return values[0]
-    sources = frozenset(each for value in values for each in value.sources)
+    sources = _sources_of(values)
     is_one = all(each.known is values[0].known and each.variable is values[0].variable for each in values)
     return values[0]._replace(sources=sources, entries={}) if is_one else _Value(sources)
 
 
 def _holding(entries: Mapping[Any, _Value]) -> _Value:
-    sources = _joined([_Value(), *entries.values()]).sources
+    sources = _sources_of(entries.values())
     has_model = any(issubclass(type(each.known), torch.nn.Module) for each in entries.values())
     return _Value(sources | {Origin.WEIGHTS} if has_model else sources, entries=entries)
 

@@ -18,6 +18,7 @@ from elastic_train.replica.script.variables import (
     attributes_of,
     is_installed,
     is_own_module,
+    local_names,
     locals_of,
     script_frames,
 )
@@ -46,15 +47,12 @@ class Variables:
         self._made: dict[tuple[int, Hashable], Variable] = {}
 
     def of_running(self, frame: FrameType) -> Scope:
-        code = frame.f_code
-
         def scope(name: str) -> Variable:
-            if name in code.co_freevars:
+            if name in frame.f_code.co_freevars:
                 return self._local(
                     next((each for each in self._frames if name in each.f_code.co_cellvars), frame), name
                 )
-            is_local = code.co_flags & inspect.CO_OPTIMIZED and name in code.co_varnames + code.co_cellvars
-            return self._local(frame, name) if is_local else self._global(frame.f_globals, name)
+            return self._local(frame, name) if name in local_names(frame) else self._global(frame.f_globals, name)
 
         return scope
 

@@ -135,6 +135,11 @@ def assign_locals(frame: FrameType, values: Mapping[str, Any]) -> None:
         ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), 0)
 
 
+def local_names(frame: FrameType) -> tuple[str, ...]:
+    code = frame.f_code
+    return code.co_varnames + code.co_cellvars if code.co_flags & inspect.CO_OPTIMIZED else ()
+
+
 def locals_of(frame: FrameType) -> dict[str, Any]:
     variables = dict(own := frame.f_locals)
     # Before Python 3.13 the frame keeps its copy, and with it a batch's activations.

@@ -87,12 +87,11 @@ class WeightCopies:
         modules = [
             module for first, parts in self._modules if (module := first()) is not None and _parts_of(module) == parts
         ]
-        return [*modules, *(each.present() if isinstance(each, _Attribute) else each for each in objects)]
+        return [*modules, *map(_present, objects)]
 
     def all_present(self) -> list[Any]:
         """Return the copies themselves, whether they have changed or not."""
-        objects = (copy.objects[name] for name, copy in self._copies.items())
-        return [each.present() if isinstance(each, _Attribute) else each for each in objects]
+        return [_present(copy.objects[name]) for name, copy in self._copies.items()]
 
     def travelling(self) -> list[str]:
         """Return the names of the ``objects`` that a peer or a checkpoint must get."""
@@ -143,6 +142,10 @@ class _Attribute:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._attributes.update(state)
+
+
+def _present(value: Any) -> Any:
+    return value.present() if isinstance(value, _Attribute) else value
 
 
 def _matrices_of(found: Found, matrices: Matrices, taken: set[int]) -> list[TensorPlace]:
