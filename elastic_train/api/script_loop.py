@@ -45,6 +45,7 @@ _Made = TypeVar("_Made")
 _ALONE_TIMEOUT_S = 1800.0
 """As torch's own for gloo."""
 _RELEASE_STEPS = 16
+_MOST_NAMES = 8
 
 
 class ScriptLoop:
@@ -93,7 +94,7 @@ class ScriptLoop:
         self._is_warming_up = False
         self._has_stepped = False
         """Whether the optimizer has made the step ``step_number``."""
-        self._has_ended = False
+        self._has_ended = self._is_lent = False
         self._is_left = False
         """Whether the script has left its loop before ``batches`` has ended."""
 
@@ -128,6 +129,8 @@ class ScriptLoop:
     def is_first(self) -> bool:
         if self._is_left and sys.exception() is None:
             self.end_after_break()
+        if self._trainer and self._is_in_step and not self._group.rank and self._guards.remembered.asks_to_save():
+            self._trainer.deputy.await_first(self.step_number, has_stepped=self._has_stepped)
         if self._thread is not None:
             return self._thread.is_first
         return not dist.is_initialized() or dist.get_rank() == 0
@@ -151,6 +154,7 @@ class ScriptLoop:
                 "run.step(loss) has no batch: call it once for each batch of run.batches, which gives a batch to "
                 "several steps with repeat=STEPS"
             )
+        self._mark_lines()
         with self._on_host(), self._guards.other_optimizers.in_the_run():
             is_new = self._take_pass(loss, weight)
             if not (is_new or self._is_warming_up):
@@ -189,6 +193,11 @@ class ScriptLoop:
     @property
     def _first_step(self) -> int:
         return 0 if self._parts is None else self._parts.first_step
+
+    @property
+    def _is_in_step(self) -> bool:
+        """Whether the script has a batch of a step that the first runs the same lines for."""
+        return self._is_lent and not self._is_warming_up and (self._has_stepped or self._pass is not None)
 
     @property
     def _is_of_release_0_4(self) -> bool:
@@ -288,7 +297,8 @@ class ScriptLoop:
         evaluate = self._evaluate and self._evaluate_as_the_script
         self._trainer = ScriptTrainer(thread.services, self._group, self._model, parts, state, evaluate)
         if remembered.names:
-            names = ", ".join(f"`{name}`" for name in remembered.names)
+            names = ", ".join(f"`{name}`" for name in remembered.names[:_MOST_NAMES])
+            names += " and more" if remembered.names[_MOST_NAMES:] else ""
             self._trainer.note(f"the script's result depends on {names}, which the run carries as if in `state`")
         if self._own_length not in (None, self._length):
             self._trainer.note(f"--training.steps {self._length} replaces the script's own {self._own_length} steps")
@@ -296,7 +306,9 @@ class ScriptLoop:
 
     def _evaluate_as_the_script(self) -> float | torch.Tensor:
         assert self._evaluate is not None
-        with nullcontext() if self._default_device.type == "cpu" else self._default_device:
+        on_device = nullcontext() if self._default_device.type == "cpu" else self._default_device
+        # Only one replica evaluates, so a count in the model's forward must not move.
+        with on_device, self._guards.remembered.taken_back():
             return self._evaluate()
 
     def _warm_up(self, trainer: ScriptTrainer, parts: ScriptStep) -> Iterator[Any]:
@@ -378,12 +390,20 @@ class ScriptLoop:
     def _lend(self, batch: Any) -> Iterator[Any]:
         tell_accelerate(ends_step=True)
         self._guards.remembered.begin_batch()
+        self._is_lent = True
         try:
             with self._guards.other_optimizers.in_the_script():
                 yield batch
         except GeneratorExit:
             self._is_left = True
             raise
+        finally:
+            self._is_lent = False
+        self._mark_lines()
+
+    def _mark_lines(self) -> None:
+        if self._trainer is not None and not self._is_warming_up:
+            self._trainer.deputy.mark(self.step_number, has_stepped=self._has_stepped)
 
     def _take_pass(self, loss: torch.Tensor, weight: int) -> bool:
         """Return whether the script is to hear of a step."""

@@ -76,7 +76,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             model,
             optimizer,
             clip=args.max_grad_norm or None,
-            evaluate=None if self.eval_dataset is None else lambda: self.evaluate()["eval_loss"],
+            evaluate=None if self.eval_dataset is None else self._held_out_loss,
             steps=args.max_steps if args.max_steps > 0 else math.ceil(args.num_train_epochs * epoch_steps),
         ) as run:
             assert run.steps is not None
@@ -93,6 +93,9 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         self.control = self.callback_handler.on_train_end(args, self.state, self.control)
         self.is_in_train = False
         return TrainOutput(run.step_number, loss, {"train_loss": loss})
+
+    def _held_out_loss(self) -> float:
+        return float(self.evaluate()["eval_loss"])
 
     def _samples_plainly(self, loader: Any) -> bool:
         """Return whether a loader's batches are those of the arguments, in some order."""

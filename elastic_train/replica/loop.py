@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import logging
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol
@@ -110,6 +110,8 @@ class TrainingLoop:
         self.pace = Pace(context.device)
         self.is_first = services.is_first
         """Whether this replica is the lowest that took part in its last commit."""
+        self.participants: Sequence[int] = ()
+        """Of that commit."""
         self.applied_outer_step = context.schedule.first
         """That of the committed data positions. The engine is ahead of it until ``apply_sync``."""
         self.is_orphan = False
@@ -379,6 +381,7 @@ class TrainingLoop:
         if sync.committed and sync.outer_step <= self.context.schedule.diloco_from:
             # What a script does after the optimizer's step, as with its schedule, is part of this commit's state.
             self.context.heartbeat.record_progress(Phase.STEP)
+            self._choose_first(sync)
             yield None
         self.apply_sync(sync)
         # Stay for one more sync if work was carried over, so that it is not lost, or if no inner step is left.
@@ -514,8 +517,7 @@ class TrainingLoop:
         context, predecessor = self.context, self.engine
         self.engine, self.state.is_loaded = predecessor.successor, True
         self.state.counters.step, self.applied_outer_step = context.schedule.start(sync.outer_step), sync.outer_step
-        if sync.participants:
-            self.is_first = min(sync.participants) == context.incarnation.slot
+        self._choose_first(sync)
         move_lr_to(self.state.lr_schedulers, self.step)
         if (revision := context.live.revision) != self._logged_revision:
             # Joiners log it too, as the events of the replicas that made it may be lost.
@@ -541,6 +543,11 @@ class TrainingLoop:
             self._checkpointer.save_if_due(self.engine, sync)
             if self._evaluator is not None:
                 self._evaluator.evaluate_if_due(self.engine, sync, self.step_s)
+
+    def _choose_first(self, sync: Sync) -> None:
+        if sync.participants:
+            self.participants = sync.participants
+            self.is_first = min(sync.participants) == self.context.incarnation.slot
 
     def _log_commit(self, sync: Sync) -> None:
         anchor_hash = self.engine.anchor_hash(self.context.replica_group.gather_int)

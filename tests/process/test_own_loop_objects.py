@@ -71,10 +71,9 @@ STEPS_AFTER_EACH_BATCH = """
     total = torch.zeros(1, 2, dtype=torch.float64)
     try:
         with elastic_train.join(model, optimizer, state={"schedule": schedule, "total": total}) as run:
-            rates = (0.99**count for count in range(1_000_000))
-            for _ in run.batches(range(50), 2):
+            for batch in run.batches(range(50), 2):
                 if sys.argv[1:]:
-                    optimizer.param_groups[0]["lr"] = next(rates)
+                    optimizer.param_groups[0]["lr"] = 1 / (1 + batch.sum().item())
                 (loss := -model.weight.sum()).backward()
                 run.step(loss)
                 schedule.step()
@@ -99,14 +98,14 @@ def test_a_schedule_and_an_average_that_follow_each_batch_move_once_in_a_step_al
 
 @pytest.mark.slow
 @pytest.mark.extended
-def test_a_rate_from_a_count_of_batches_ends_the_run_with_a_checkpoint_once_it_matters(launch, tmp_path):
+def test_a_rate_that_follows_the_batch_ends_the_run_with_a_checkpoint(launch, tmp_path):
     (script := tmp_path / "train.py").write_text(textwrap.dedent(STEPS_AFTER_EACH_BATCH))
-    settings = {"training.steps": 100_000, "orchestrator.replicas": 2, "faults.at": '["0.0@5:kill"]'}
-    run = launch(str(script), *as_flags(settings), arguments=("counted",))
+    settings = {"training.steps": 100_000, "orchestrator.replicas": 2}
+    run = launch(str(script), *as_flags(settings), arguments=("by batch",))
 
     assert run.wait(END_S) == 2, run.tail()
     assert "different learning rates for the batches of step" in run.tail()
-    assert 5 <= named(run, "checkpoint_saved")[-1]["inner_step"] < 10
+    assert 1 <= named(run, "checkpoint_saved")[-1]["inner_step"] < 5
 
 
 FORGETS_ITS_AVERAGE = """
@@ -326,6 +325,53 @@ def test_the_lowest_loss_and_a_count_in_plain_variables_outlast_a_kill_and_a_res
     assert [event["text"] for event in named(resumed, "script_printed")] == [f"2 {steps * (steps + 1) / 2}"]
     assert torch.load(best)["weight"].tolist() == [[3.0, 3.0]]
     assert any("`batches`, `best_step`, `lowest`" in event["text"] for event in named(run, "note"))
+
+
+DIES_AS_IT_SAVES = """
+    import os, sys, torch, elastic_train
+    from pathlib import Path
+    out = Path(sys.argv[1])
+    model = torch.nn.Linear(2, 1, bias=False, dtype=torch.float64)
+    torch.nn.init.zeros_(model.weight)
+    history = []
+
+    def save(step):
+        with open(out / "savers", "a") as savers:
+            print(step, file=savers)
+        if step == 20 and not (out / "20.pt").exists():
+            (out / "20.pt").write_text("half of it")
+            os.kill(os.getpid(), 9)
+        torch.save(model.state_dict(), out / f"{step}.pt")
+
+    with elastic_train.join(model, torch.optim.SGD(model.parameters(), 1.0)) as run:
+        for _ in run.batches(range(50), 2):
+            BEFORE
+            (loss := -model.weight.sum()).backward()
+            if run.step(loss):
+                history.append(loss.detach())
+                AFTER
+    torch.save(history, out / "history")
+"""
+SAVE = "if (step := {}) % 10 == 0 and run.is_first: save(step)"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("place", ["after", pytest.param("before", marks=pytest.mark.extended)])
+def test_another_replica_saves_for_a_first_that_dies_in_its_step_or_its_save(launch, tmp_path, place):
+    before = SAVE.format("run.step_number - 1") if place == "before" else "pass"
+    after = SAVE.format("run.step_number") if place == "after" else "pass"
+    source = textwrap.dedent(DIES_AS_IT_SAVES).replace("BEFORE", before).replace("AFTER", after)
+    (script := tmp_path / "train.py").write_text(source)
+    kill = f'["0.0@{10 + (place == "before")}:kill"]'
+    settings = {"training.steps": 31, "orchestrator.replicas": 3, "faults.at": kill}
+    run = launch(str(script), *as_flags(settings), arguments=(str(tmp_path),))
+
+    assert run.wait(END_S) == 0, run.tail()
+    for step in (10, 20, 30):
+        assert torch.load(tmp_path / f"{step}.pt")["weight"].tolist() == [[step, step]]
+    # Before the step a replica saves again with each batch that it takes over.
+    assert place == "before" or (tmp_path / "savers").read_text().split() == ["10", "20", "20", "30"]
+    assert [loss.item() for loss in torch.load(tmp_path / "history")] == [-2.0 * step for step in range(31)]
 
 
 @pytest.mark.slow

@@ -6,7 +6,7 @@ The registry names the donors, and pushes each replica's progress. That may be s
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from elastic_train import runtime
@@ -95,6 +95,11 @@ class Peers:
         if (entry := membership.peers.get(slot)) is None:
             return slot in membership.vacant or is_guest(slot)
         return self._client.status(entry.addresses[self._rank], timeout_s=timeout_s) is not None
+
+    def fetch_status(self, slot: int) -> Mapping[str, Any] | None:
+        """Return what the replica in that slot says of itself; None if there is none, or it does not answer."""
+        entry = self._registry.membership.peers.get(slot)
+        return None if entry is None else self._client.replica_status(entry.addresses[0])
 
     def fetch_progress(self) -> Mapping[int, ReplicaProgress]:
         """As ``progress``, with the reports that were not pushed yet."""

@@ -151,6 +151,10 @@ class GradientEngine(OuterSync):
     def successor(self) -> OuterSync:
         return self._successor
 
+    @property
+    def connections(self) -> Connections:
+        return self._connections
+
     def open_membership(self) -> None:
         self._connections.open_membership()
 

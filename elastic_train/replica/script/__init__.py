@@ -25,8 +25,11 @@
 - ``lost_copies``: notices such copies that cannot be carried
 - ``remembered``: its other variables on which the result depends, such as a count or the lowest loss
 - ``round_walk``: follows a round of its loop to find those
-- ``dependence``: what that notes
+- ``traced``: the values that it computes with
+- ``dependence``: what it notes
 - ``scopes``: tells what the names in its source stand for
+- ``emptied_logs``: notices a log that each start would empty
+- ``deputy``: lets another replica save if the first fails just then
 - ``liveness``: tells whether it may still read a variable
 - ``source_walk``: follows a name through its source for that
 - ``running_source``: reads that source

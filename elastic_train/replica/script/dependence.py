@@ -10,6 +10,8 @@ from elastic_train.replica.script.scopes import Variable
 
 SAVES = "the weights that it saves"
 """``Effect.what`` of a save."""
+REPORTS = "what it reports"
+"""Likewise of a history."""
 
 
 class Origin(Enum):
@@ -22,9 +24,13 @@ class Origin(Enum):
     CLOCK = auto()
     MEASURE = auto()
     """A batch or the model."""
+    INPUT = auto()
+    """An argument of a ``forward``, or only its shape."""
     WEIGHTS = auto()
     STEP = auto()
     """``run.step_number`` and its like."""
+    STEPPED = auto()
+    """What ``run.step`` has returned."""
     MOMENT = auto()
     """A test for one such number, which a restarted replica may have missed."""
 
@@ -37,7 +43,23 @@ class Tested(NamedTuple):
     """As ``count == 0`` or ``mask is None``, under which a script sets something up."""
 
 
-Sources = frozenset[Variable | Tested | Origin]
+class Asked(NamedTuple):
+    """A place where the script asks for ``run.is_first``."""
+
+    file: str
+    line: int
+    conditions: Sources
+    is_before_step: bool
+
+
+class NextElement(NamedTuple):
+    """The next element of an iterator that outlasts a round."""
+
+    name: str
+    line: str
+
+
+Sources = frozenset[Variable | Tested | Origin | Asked | NextElement]
 """A variable stands for the value that the last round has left in it."""
 
 
@@ -48,6 +70,7 @@ class Assignment(NamedTuple):
     conditions: Sources
     is_arithmetic: bool
     line: str
+    is_of_library: bool = False
 
 
 class Effect(NamedTuple):
@@ -75,6 +98,10 @@ class Round:
     """The variables that it hands to a save."""
     configuring: Sources = frozenset()
     """The conditions of what it does to the model and no state has, such as ``model.apply``."""
+    reported: set[Variable] = field(default_factory=set)
+    """Those that it writes whole into a file, or that the lines after the loop read."""
+    emptied: list[str] = field(default_factory=list)
+    """The files that it adds to, and that each start of the script empties."""
 
 
 def without_set_up(tests: Sources, variable: Variable, data: Sources) -> Sources:

@@ -15,6 +15,7 @@ from elastic_train.replica.script.once_a_step import OnceAStep
 from elastic_train.replica.script.other_optimizers import OtherOptimizers
 from elastic_train.replica.script.remembered import Remembered, find_remembered
 from elastic_train.replica.script.state import ScriptState
+from elastic_train.replica.script.state_encoding import is_generator
 from elastic_train.replica.script.step import ScriptStep
 from elastic_train.replica.script.variables import Found, reached_from, script_variables
 from elastic_train.replica.script.weight_copies import WeightCopies
@@ -78,7 +79,9 @@ class Guards:
         optimizers = list(self._parts.optimizers)
         groups = [group for each in optimizers for group in each.param_groups]
         copies = self.copies.all_present()
-        stepped = [each for each in in_state if not isinstance(each, dict | list | tuple | deque)]
+        stepped = [
+            each for each in in_state if not (isinstance(each, dict | list | tuple | deque) or is_generator(each))
+        ]
         parts = [*self._model.modules(), *optimizers, *groups, *stepped, *copies, *self._data]
         carried = [*groups, *in_state, *copies, *self._data, *self._trained()]
         return find_remembered(evaluate, _ids(parts), _ids(carried))

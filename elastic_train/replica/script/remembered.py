@@ -8,7 +8,11 @@ from __future__ import annotations
 
 import ast
 import inspect
-from collections.abc import Callable, Container, Iterator
+import os
+import pickle
+from collections import defaultdict, deque
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from itertools import islice
 from pathlib import PosixPath
@@ -18,11 +22,21 @@ import numpy as np
 import torch
 
 from elastic_train.config import ConfigError
-from elastic_train.replica.script.dependence import SAVES, Origin, Round, Sources, Tested, without_set_up
+from elastic_train.replica.script.dependence import (
+    REPORTS,
+    SAVES,
+    Asked,
+    NextElement,
+    Origin,
+    Round,
+    Sources,
+    Tested,
+    without_set_up,
+)
 from elastic_train.replica.script.liveness import is_variable_live, line_of
 from elastic_train.replica.script.round_walk import follow_round
 from elastic_train.replica.script.scopes import Variable
-from elastic_train.replica.script.state_encoding import MISSING
+from elastic_train.replica.script.state_encoding import MISSING, is_generator, set_generator, state_of
 from elastic_train.replica.script.variables import OWN_TRAINER, is_installed, script_frames
 
 _PLAIN = (type(None), bool, int, float, str, PosixPath, np.float32, np.float64, np.int64, np.ndarray, torch.Tensor)
@@ -44,10 +58,14 @@ class Remembered:
             raise ConfigError(refusal)
         self._variables = {each.path: each for each in (*choice.needed, *choice.wanted) if not choice.travels(each)}
         self._needs = {each.path: f"`{each.path}` ({choice.line(each)}) for {to}" for each, to in choice.needed.items()}
-        self._counts = {each.path for each, to in choice.needed.items() if to != SAVES and choice.only_counts(each)}
-        self._sums = {path for path, each in self._variables.items() if choice.grows_with_batches(each)}
+        self._counts = {each.path for each, to in choice.needed.items() if _trains(to) and choice.only_counts(each)}
+        self.histories = {each.path for each in choice.histories}
+        """The lists and dicts that grow in the loop, and that the script reports."""
+        sums = [*self._variables.values(), *(each for each in choice.needed if is_generator(each.read()))]
+        self._sums = {each.path: each for each in sums if choice.grows_with_batches(each)}
+        self._saving_lines = {(each.file, each.line) for each, _ in choice.asks_to_save()}
         self._undo: dict[str, tuple[Any, Callable[[], object]]] = {}
-        """By path: the value when the batch began, and what takes back a change to that in place."""
+        """As ``_present_sums``, when the batch began."""
         self.has_made_no_step = False
         """Set it when ``run.step`` returns false."""
 
@@ -66,11 +84,16 @@ class Remembered:
     def load(self, path: str, load: Callable[[Any], Any]) -> None:
         """``load`` takes the variable's present value, and returns the one that it is to have."""
         if path in self._variables and (value := load(self._variables[path].read())) is not MISSING:
-            self._write(path, value)
+            _write(self._variables[path], value)
+
+    def asks_to_save(self) -> bool:
+        """Return whether the script's running line decides on a save by ``run.is_first``."""
+        frames = script_frames()[:1] if self._saving_lines else []
+        return any((each.f_code.co_filename, each.f_lineno) in self._saving_lines for each in frames)
 
     def why_not_carried(self, path: str) -> str:
         """Return the problem with one whose value cannot be encoded; empty if the run can do without."""
-        if path not in self._needs:
+        if path not in self._needs or (path in self.histories and _is_of_process(self._variables[path].read())):
             return ""
         return (
             f"a restarted replica needs the script's {self._needs[path]}, but cannot get this "
@@ -79,8 +102,16 @@ class Remembered:
         )
 
     def begin_batch(self) -> None:
-        values = {path: self._variables[path].read() for path in self._sums}
-        self._undo = {path: (value, _undoing(value)) for path, value in values.items()}
+        self._undo = self._present_sums()
+
+    @contextmanager
+    def taken_back(self) -> Iterator[None]:
+        """Undo what the block adds."""
+        before = self._present_sums()
+        try:
+            yield
+        finally:
+            self._take_back(before)
 
     def end_batch(self, passes: int) -> None:
         """Take back what a batch has added that has ended no step. A survivor has more than the script expects.
@@ -90,11 +121,10 @@ class Remembered:
         """
         undo, self._undo = self._undo if self.has_made_no_step else {}, {}
         self.has_made_no_step = False
-        for path, (before, undo_in_place) in undo.items():
-            if passes == 1:
-                undo_in_place()
-                self._write(path, before)
-            elif path in self._counts and self._variables[path].read() is not before:
+        if passes == 1:
+            self._take_back(undo)
+        for path, (before, _) in undo.items():
+            if passes > 1 and path in self._counts and self._sums[path].read() is not before:
                 raise ConfigError(
                     f"the script counts its batches in {self._needs[path]}, and a step has {passes}, or more while a "
                     "replica is missing: count under `if run.step(loss):`, or use run.step_number"
@@ -102,12 +132,18 @@ class Remembered:
 
     def release(self) -> None:
         """Let the script free them."""
-        self._variables, self._undo, self._sums = {}, {}, set()
+        self._variables, self._undo, self._sums = {}, {}, {}
 
-    def _write(self, path: str, value: Any) -> None:
-        write = self._variables[path].write
-        assert write is not None, "the loop changes it"
-        write(value)
+    def _present_sums(self) -> dict[str, tuple[Any, Callable[[], object]]]:
+        """Return by path the value, and what takes back a change to that in place."""
+        values = {path: each.read() for path, each in self._sums.items()}
+        return {path: (value, _undoing(value)) for path, value in values.items()}
+
+    def _take_back(self, sums: Mapping[str, tuple[Any, Callable[[], object]]]) -> None:
+        for path, (before, undo_in_place) in sums.items():
+            undo_in_place()
+            if self._sums[path].read() is not before:
+                _write(self._sums[path], before)
 
 
 class _Choice:
@@ -115,21 +151,31 @@ class _Choice:
 
     def __init__(self, loop: Round, carried: Container[int]) -> None:
         self._loop, self._carried = loop, carried
+        caches = {each for key in filter(self._is_key, loop.changes) for each in (key, *self._controlled_by(key))}
         self._changes = {
             each: changes
             for each, changes in loop.changes.items()
-            if not (self._is_timer(each) or self._is_switch(each))
+            if not (each in caches or self._is_timer(each) or self._is_switch(each) or self._is_library_detail(each))
         }
         self.needed: dict[Variable, str] = {}
         """With what depends on each."""
         self._read_later: dict[Variable, str] = {}
         """Likewise, of those that one step assigns and a later one reads."""
         self._seen: set[tuple[Variable, bool, bool]] = set()
+        self._drawn: set[tuple[str, NextElement]] = set()
         for effect in sorted(loop.effects, key=lambda each: each.what == SAVES):
             self._follow(effect.occasions, effect.what, lasts=True)
             self._follow(effect.data, effect.what, lasts=False)
+        reported = [each for each in loop.changes if self._is_reported(each)]
+        self.histories = [each for each in reported if self._is_history(each) and each not in self.needed]
+        for history in self.histories:
+            self.needed[history] = REPORTS
+            for change in loop.changes[history]:
+                self._follow(change.data - {history}, REPORTS, lasts=False)
+                reported += _variables_in(change.conditions)
         # The lines after the loop may choose a file by a record.
-        leading = [*self.needed, *filter(self._is_record, self._changes)]
+        records = [each for each in self._changes if self._is_record(each) and not self._is_of_library(each)]
+        leading = [*self.needed, *records, *filter(self._is_figure, reported)]
         leading = [each for each in leading if not self.travels(each)]
         for variable, what in list(self.needed.items()):
             for other in self._companions(variable) if variable in leading else ():
@@ -147,10 +193,21 @@ class _Choice:
                 "the script saves its weights by what run.is_first was before the loop, but another replica takes over "
                 "when the first fails: write `if run.is_first:` in the loop"
             )
+        yield from self._refusals_of_saves()
+        for each in self._loop.emptied:
+            yield (
+                f'the script\'s loop adds to {each}, which each restart would empty: open it only with "a", and write '
+                "its first line under `if run.is_first:`"
+            )
+        for what, drawn in sorted(self._drawn):
+            yield (
+                f"the script draws from `{drawn.name}` ({drawn.line}) for {what}, and that begins anew with each "
+                "restart: choose the element by run.step_number, or make it a part of the samples of run.batches"
+            )
         for variable, what in self._read_later.items():
             is_at_moments = all(Origin.MOMENT in each.conditions for each in self._changes[variable])
             is_object = not (_is_unset(variable) or _is_plain(variable.read()) or self.travels(variable))
-            if what != SAVES and is_at_moments and is_object and _is_live(variable):
+            if _trains(what) and is_at_moments and is_object and _is_live(variable):
                 yield (
                     f"the script assigns `{variable.path}` for {what} at certain steps ({self.line(variable)}), which "
                     "a restarted replica may have missed: choose it in each step, as under `if run.step_number > 100:`"
@@ -161,6 +218,12 @@ class _Choice:
                     f"the script counts its batches in `{variable.path}` for {what}, and that count begins anew with "
                     "each restart: use run.step_number, which counts the steps from 1"
                 )
+            elif self._is_of_first(variable) and variable in self.histories:
+                yield (
+                    f"the script reports `{variable.path}`, but adds to it on only one replica "
+                    f"({self.line(variable)}), and the next would lack its beginning: let every replica add to it, and "
+                    "only the first write it. Or use run.log"
+                )
             elif self._is_of_first(variable):
                 yield (
                     f"the script needs `{variable.path}` for {what}, but changes it on only one replica "
@@ -168,6 +231,11 @@ class _Choice:
                     "`if run.step(loss):`, with only the save under `if run.is_first:`. Or keep it in a file, and read "
                     "that before each use"
                 )
+
+    def asks_to_save(self) -> list[tuple[Asked, Sources]]:
+        """Return each with all conditions of its save."""
+        saves = [each.occasions for each in self._loop.effects if each.what == SAVES]
+        return [(each, conditions) for conditions in saves for each in conditions if isinstance(each, Asked)]
 
     def line(self, variable: Variable) -> str:
         return self._loop.changes[variable][0].line
@@ -177,19 +245,45 @@ class _Choice:
         return id(variable.owner) in self._carried or id(variable.read()) in self._carried
 
     def grows_with_batches(self, variable: Variable) -> bool:
-        """Unlike what a guard such as ``if not done:`` lets happen only once."""
+        """Unlike what a guard such as ``if not done:`` lets happen only once, or a flag only once in a step."""
         tested = {each for change in self._loop.changes[variable] for each in _variables_in(change.conditions)}
-        return self._adds_up(variable) and not any(map(self._is_guard, tested & self._loop.changes.keys()))
+        tested &= self._loop.changes.keys()
+        tells_of_step = any(Origin.STEPPED in change.data for each in tested for change in self._loop.changes[each])
+        return self._adds_up(variable) and not (tells_of_step or any(map(self._is_guard, tested)))
 
     def only_counts(self, variable: Variable) -> bool:
         """Unlike a sum that is reset, or a mean of rewards."""
         changes = self._loop.changes[variable]
         return self._adds_up(variable) and all(variable in c.data and Origin.MEASURE not in c.data for c in changes)
 
+    def _refusals_of_saves(self) -> Iterator[str]:
+        for asked, conditions in self.asks_to_save():
+            later = conditions - asked.conditions - {Origin.FIRST}
+            # The deputy would wait for the first's whole pass in each step.
+            if asked.is_before_step and self._varies(later):
+                yield (
+                    f"the script asks for run.is_first before run.step ({os.path.basename(asked.file)}, line "
+                    f"{asked.line}), and only then whether to save, so no replica could save for one that fails: make "
+                    "run.is_first the last test before the save"
+                )
+        for save in (each for each in self._loop.effects if each.what == SAVES and self._varies(each.data)):
+            switches = filter(self._is_switch, _variables_in(save.occasions) & self._loop.changes.keys())
+            for switch in sorted(switches, key=lambda each: each.path):
+                yield (
+                    f"the script saves its weights in the block that changes `{switch.path}` ({self.line(switch)}). A "
+                    "restarted replica must run that block again for what else it sets up, and would write over that "
+                    "file: give the save a test and a variable of its own"
+                )
+
+    def _varies(self, sources: Sources) -> bool:
+        origins = {Origin.STEP, Origin.MEASURE, Origin.CLOCK}
+        return bool(origins & sources or _variables_in(sources) & {*self._loop.changes, self._loop.enumerated})
+
     def _follow(self, sources: Sources, what: str, *, lasts: bool) -> None:
+        self._drawn.update((what, each) for each in sources if isinstance(each, NextElement) and _trains(what))
         # Sorted, since all processes must come to the same message.
         for variable in sorted(_variables_in(sources), key=lambda each: each.path):
-            if variable is self._loop.enumerated:
+            if variable is self._loop.enumerated and (what != REPORTS or variable in sources):
                 self.needed.setdefault(variable, what)
             matters = lasts or variable in sources
             if variable not in self._changes or (variable, lasts, matters) in self._seen:
@@ -276,6 +370,49 @@ class _Choice:
         origins = [(each.data, each.data | each.conditions) for each in changes]
         return any(Origin.CLOCK in each and Origin.MEASURE not in each for pair in origins for each in pair)
 
+    def _is_reported(self, variable: Variable) -> bool:
+        owners = (each.read() for each in self._loop.reported)
+        is_entry = issubclass(type(variable.owner), dict) and any(each is variable.owner for each in owners)
+        return is_entry or variable in self._loop.reported
+
+    def _is_history(self, variable: Variable) -> bool:
+        """Unlike a cache, it grows whatever it has. One of the weights is too large, and left to ``LostCopies``."""
+        changes, is_container = self._loop.changes[variable], issubclass(type(variable.read()), list | dict | deque)
+        grows = any(variable in each.data for each in changes) and not self._is_guard(variable)
+        return is_container and grows and not any(Origin.WEIGHTS in each.data for each in changes)
+
+    def _is_figure(self, variable: Variable) -> bool:
+        """Return whether it is a sum or a rare measure without which a restarted script sets nothing up."""
+        if variable not in self._changes or self._is_guard(variable) or self._is_of_first(variable):
+            return False
+        is_rare = all(self._varies(each.conditions) for each in self._changes[variable])
+        sets_up = any(map(_is_unset, self._companions(variable))) or variable in _variables_in(self._loop.configuring)
+        return (is_rare or self._adds_up(variable)) and not sets_up
+
+    def _is_key(self, variable: Variable) -> bool:
+        """Return whether it tells a module or a library that a table is large enough, as with RoPE."""
+        is_inner = self._is_of_library(variable) or Origin.INPUT in self._loop.changes[variable][0].conditions
+        if not (is_inner and self._is_guard(variable)):
+            return False
+        makes = any(not isinstance(each.read(), int | float) for each in self._controlled_by(variable))
+        return makes or variable in _variables_in(self._loop.configuring)
+
+    def _is_of_library(self, variable: Variable) -> bool:
+        return all(each.is_of_library for each in self._loop.changes[variable])
+
+    def _is_library_detail(self, variable: Variable) -> bool:
+        """Of a library's variables only computed numbers count. The rest may be its flags, handles and caches."""
+        if not self._is_of_library(variable):
+            return False
+        value, changes = variable.read(), self._loop.changes[variable]
+        is_number = _is_plain(value) and not isinstance(value, bool | str | None)
+        is_computed = any(_variables_in(each.data) for each in changes)
+        is_record = self._is_guard(variable) and any(Origin.MEASURE in each.data for each in changes)
+        tested = _variables_in(changes[0].conditions) & self._loop.changes.keys() - {variable}
+        follows_count = any(each in change.data for each in tested for change in self._loop.changes[each])
+        is_mark = (value is None and is_record) or (isinstance(value, bool) and follows_count)
+        return not ((is_number and is_computed) or is_mark or is_generator(value))
+
     def _is_of_first(self, variable: Variable) -> bool:
         return all(Origin.FIRST in each.data | each.conditions for each in self._loop.changes[variable])
 
@@ -285,9 +422,8 @@ def find_remembered(
 ) -> Remembered:
     """Return those of the loop that asks for a batch. The arguments are as for ``follow_round`` and ``Remembered``."""
     for frame in script_frames(with_trainer=True):
-        if frame.f_globals.get("__name__") == OWN_TRAINER:
-            break
-        if not (is_installed(frame.f_code.co_filename) or frame.f_code.co_flags & inspect.CO_GENERATOR):
+        is_library = is_installed(frame.f_code.co_filename) and frame.f_globals.get("__name__") != OWN_TRAINER
+        if not (is_library or frame.f_code.co_flags & inspect.CO_GENERATOR):
             line = line_of(frame)
             in_function = line.nodes[line.nodes.index(line.scope) :]
             if loops := [each for each in in_function if isinstance(each, ast.For | ast.While)]:
@@ -296,7 +432,26 @@ def find_remembered(
 
 
 def _variables_in(sources: Sources) -> set[Variable]:
-    return {each.variable if isinstance(each, Tested) else each for each in sources if not isinstance(each, Origin)}
+    untested = (each.variable if isinstance(each, Tested) else each for each in sources)
+    return {each for each in untested if isinstance(each, Variable)}
+
+
+def _trains(what: str) -> bool:
+    return what not in (SAVES, REPORTS)
+
+
+def _write(variable: Variable, value: Any) -> None:
+    assert variable.write is not None, "the loop changes it"
+    variable.write(value)
+
+
+def _is_of_process(history: Any) -> bool:
+    """Return whether it holds threads, files or the like, which mean nothing to another process."""
+    try:
+        pickle.dumps(next(reversed(history.values() if isinstance(history, dict) else history), None))
+    except Exception:
+        return True
+    return False
 
 
 def _is_live(variable: Variable) -> bool:
@@ -317,9 +472,18 @@ def _is_plain(value: Any, depth: int = 3) -> bool:
 
 
 def _undoing(value: Any) -> Callable[[], object]:
-    """Return what takes back an addition to a list or a small tensor."""
+    """Return what takes back an addition to a list, a dict of lists or a small tensor, or a draw of numbers."""
+    if is_generator(value):
+        return partial(set_generator, value, state_of(value))
+    if type(value) in (dict, defaultdict) and len(value) <= _LOOKED_AT:
+        return partial(_call_all, [_undoing(each) for each in value.values() if type(each) is list])
     if type(value) is list:
         return partial(value.__delitem__, slice(len(value), None))
     if type(value) is torch.Tensor and value.numel() <= _MOST_NUMBERS and not value.is_inference():
         return partial(value.data.copy_, value.detach().clone())
     return lambda: None
+
+
+def _call_all(functions: Iterable[Callable[[], object]]) -> None:
+    for each in functions:
+        each()

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import ast
 import inspect
+import sys
 from collections.abc import Callable, Hashable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from types import CellType, FrameType, FunctionType, ModuleType
 from typing import Any
+
+from torch import nn
 
 from elastic_train.replica.script.running_source import tree_of
 from elastic_train.replica.script.state_encoding import MISSING
@@ -22,6 +25,9 @@ from elastic_train.replica.script.variables import (
     locals_of,
     script_frames,
 )
+
+_NOT_FOLLOWED = {*sys.stdlib_module_names, "torch", "accelerate"}
+"""The run itself keeps what the last two remember."""
 
 
 @dataclass(eq=False)
@@ -94,11 +100,13 @@ class Variables:
         return self._made.setdefault((id(cell), name), Variable(f"{function.__name__}().{name}", read, write))
 
 
-def own_function(value: Any) -> tuple[FunctionType, ast.FunctionDef] | None:
-    """Return a function without its decorators, and its source; None unless it is one of the script's own."""
+def with_source(value: Any) -> tuple[FunctionType, ast.FunctionDef] | None:
+    """Return a function without its decorators, and its source; None unless it is the script's or a library's."""
     while type(value) is FunctionType and "__wrapped__" in vars(value):
         value = vars(value)["__wrapped__"]
-    if type(value) is not FunctionType or is_installed(value.__code__.co_filename) or is_own_module(value.__module__):
+    if type(value) is not FunctionType or is_own_module(value.__module__):
+        return None
+    if is_installed(value.__code__.co_filename) and str(value.__module__).partition(".")[0] in _NOT_FOLLOWED:
         return None
     source = _functions_in(value.__code__.co_filename).get(value.__code__.co_firstlineno)
     return None if source is None else (value, source)
@@ -117,4 +125,6 @@ def _attribute(owner: Any, name: str) -> Any:
         with suppress(AttributeError, TypeError, ValueError):
             return found.__get__(owner)
         return MISSING
-    return attributes_of(owner).get("_modules", {}).get(name, MISSING) if found is MISSING else found
+    if found is MISSING and issubclass(type(owner), nn.Module):
+        return attributes_of(owner).get("_modules", {}).get(name, MISSING)
+    return found

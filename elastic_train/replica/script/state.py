@@ -238,8 +238,11 @@ class ScriptState:
             encoder.problems.append("a key of the state is no string: give each entry a name")
         problems = len(encoder.problems)
         for path, value in self._remembered.values().items():
+            encoder.inlines = path in self._remembered.histories
             content[_REMEMBERED + path] = encoder.encode(value, _REMEMBERED + path)
+            encoder.inlines = False
             if encoder.problems[problems:]:
+                del content[_REMEMBERED + path]
                 encoder.problems[problems:] = filter(None, [self._remembered.why_not_carried(path)])
                 problems = len(encoder.problems)
         if self._copies is not None:

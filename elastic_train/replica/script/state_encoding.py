@@ -31,6 +31,7 @@ MISSING: Any = object()
 """Stands for a value that the loading script lacks."""
 _KEPT = "kept"
 """The kind of a value that cannot be carried. The loading script keeps its own."""
+_INLINE, _MOST_INLINE_BYTES = "#", 1024
 
 _PLAIN = (type(None), bool, int, float, str)
 _STATE_METHODS = ("state_dict", "load_state_dict")
@@ -79,6 +80,8 @@ class ValueEncoder:
         self._seen: dict[object, tuple[str, Any]] = {}
         """The first path of each value. The value is kept, so that no other gets its address."""
         self._is_in_object = False
+        self.inlines = False
+        """Whether small tensors and arrays go into the JSON. One for each step would outlast a joiner's timeouts."""
 
     def encode(self, value: Any, path: str) -> Any:
         if type(value) in _PLAIN:
@@ -145,18 +148,26 @@ class ValueEncoder:
                 raise _NotCarried("which is made of other tensors, as a quantized one is: keep it as a plain tensor")
             if isinstance(value, DTensor):
                 self._require_own(value, path)
-            tensor = self.tensors[path] = value.detach().resolve_conj()
+            tensor = value.detach().resolve_conj()
             dtype, is_first = str(tensor.dtype).removeprefix("torch."), self._beginning.has(path, value)
             role = "parameter" if isinstance(value, nn.Parameter) else "tensor"
             learns = value.requires_grad and value.is_leaf
-            return [role, path, dtype, list(local(tensor).shape), tensor.is_cpu, is_first, learns]
+            return [role, self._store(tensor, path), dtype, list(local(tensor).shape), tensor.is_cpu, is_first, learns]
         if value.dtype.kind not in "biufcmMSU" or isinstance(value, np.ma.MaskedArray):
             raise _NotCarried(_NO_UNPICKLING)
         if isinstance(value, np.generic):
             return ["scalar", np.asarray(value).dtype.str, np.asarray(value).tobytes().hex()]
         flat = np.require(np.asarray(value), requirements=["C", "W"]).reshape(-1)
-        self.tensors[path], self.arrays[path] = torch.from_numpy(flat.view(np.uint8)), value
-        return ["array", path, value.dtype.str, list(value.shape), True, self._beginning.has(path, value)]
+        if (place := self._store(torch.from_numpy(flat.view(np.uint8)), path)) == path:
+            self.arrays[path] = value
+        return ["array", place, value.dtype.str, list(value.shape), True, self._beginning.has(path, value)]
+
+    def _store(self, tensor: torch.Tensor, path: str) -> str:
+        """Return where it is: its path, or its bytes."""
+        if self.inlines and type(tensor) is torch.Tensor and 0 < tensor.nbytes <= _MOST_INLINE_BYTES:
+            return _INLINE + flat_copy(tensor).view(torch.uint8).numpy().tobytes().hex()
+        self.tensors[path] = tensor
+        return path
 
     def _entries(self, values: Iterable[Any], path: str) -> list[Any]:
         return [each if type(each) in _PLAIN else self.encode(each, f"{path}[{at}]") for at, each in enumerate(values)]
@@ -191,7 +202,7 @@ class ValueDecoder:
 
     def __init__(self, stored: Callable[[str], torch.Tensor], shared: Mapping[str, Any], device: torch.device) -> None:
         """``stored`` returns the tensor of a path. One that was on an accelerator is made anew on ``device``."""
-        self._stored = stored
+        self._of_path = stored
         self._shared = shared
         self._device = device
         self._loaded: dict[str, Any] = {}
@@ -218,10 +229,8 @@ class ValueDecoder:
         self._is_in_object = was_in_object
         if has_state_dict(own):
             own.load_state_dict(state)
-        elif isinstance(own, np.random.Generator):
-            own.bit_generator.state = state
         else:
-            own.setstate(state) if isinstance(own, runtime.Random) else own.set_state(state)
+            set_generator(own, state)
 
     def _load_new(self, kind: str, arguments: list[Any], own: Any, path: str) -> Any:
         if kind in ("tensor", "parameter"):
@@ -329,6 +338,11 @@ class ValueDecoder:
         own[...] = values
         return own
 
+    def _stored(self, place: str) -> torch.Tensor:
+        if place.startswith(_INLINE):
+            return torch.frombuffer(bytearray.fromhex(place.removeprefix(_INLINE)), dtype=torch.uint8)
+        return self._of_path(place)
+
     def _take(self, own: Any) -> bool:
         """Return whether no other entry has been loaded into it."""
         is_free = _identity(own) not in self._taken
@@ -358,6 +372,19 @@ def state_of(value: Any) -> Any:
     if isinstance(value, np.random.RandomState):
         return value.get_state(legacy=False)
     return value.getstate() if isinstance(value, runtime.Random) else value.get_state()
+
+
+def is_generator(value: Any) -> bool:
+    """Return whether it makes random numbers. Only its type is asked."""
+    return type(value) in (np.random.Generator, np.random.RandomState, torch.Generator, runtime.Random)
+
+
+def set_generator(generator: Any, state: Any) -> None:
+    """``state`` is from ``state_of``."""
+    if isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = state
+    else:
+        generator.setstate(state) if isinstance(generator, runtime.Random) else generator.set_state(state)
 
 
 def is_writable(tensor: torch.Tensor) -> bool:

@@ -34,6 +34,7 @@ from elastic_train.replica.rank_services import RankServices
 from elastic_train.replica.rank_setup import lift_collective_timeouts
 from elastic_train.replica.resource_use import ResourceMeter
 from elastic_train.replica.script.data import OwnData
+from elastic_train.replica.script.deputy import Deputy
 from elastic_train.replica.script.loader import ScriptLoader
 from elastic_train.replica.script.state import ScriptState
 from elastic_train.replica.script.step import ScriptStep, run_evaluation
@@ -119,6 +120,7 @@ class ScriptTrainer:
         self._resources = ResourceMeter(incarnation.run_dir, SystemClock(), on_device)
         step_parts.on_step, step_parts.is_logged = self._write_metrics, self._is_logged
         self.loop = TrainingLoop(self, services)
+        self.deputy = Deputy(self.loop)
         self._log_joined()
 
     @property

@@ -154,7 +154,7 @@ def places_in(found: Found) -> list[TensorPlace]:
     if issubclass(type(value), nn.Module):
         return [
             TensorPlace(f"{found.path}{at}.{name}", each, tensors, (name,))
-            for at, module in _modules_of(found)
+            for at, module in modules_of(value)
             # FSDP swaps the parameters of a module, and the sharded ones stay the same objects.
             for tensors in (dict(module._parameters), module._buffers)
             for name, each in list(tensors.items())
@@ -208,7 +208,7 @@ def _inside(outer: Found) -> Iterator[Found]:
     elif issubclass(kind, type):
         yield from (Found(f"{path}.{name}", each, None, name) for name, each in vars(value).items() if name[:2] != "__")
     elif issubclass(kind, nn.Module):
-        for at, module in _modules_of(outer):
+        for at, module in modules_of(value):
             # A tensor may be a weight that each pass computes, as with pruning.
             yield from (each for each in _added(path + at, module) if not issubclass(type(each.value), torch.Tensor))
             for name, parameter in list(module._parameters.items()):
@@ -236,10 +236,11 @@ def _added(path: str, owner: Any) -> list[Found]:
     ]
 
 
-def _modules_of(found: Found) -> list[tuple[str, nn.Module]]:
+def modules_of(model: Any) -> list[tuple[str, nn.Module]]:
+    """Return it and its inner ones, each with the rest of its path."""
     # The script may have any object, such as a module that is not hashable.
     with suppress(Exception):
-        return [(f".{name}" * bool(name), module) for name, module in found.value.named_modules()]
+        return [(f".{name}" * bool(name), module) for name, module in model.named_modules()]
     return []
 
 

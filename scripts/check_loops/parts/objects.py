@@ -122,6 +122,15 @@ STATE = Group(
             facts="held['plateau'] = vars(plateau)",
         ),
         Part(
+            "history_outside_state",
+            built="norms, picks = [], np.random.default_rng(0)",
+            after_step="""
+                model.head.weight.data.mul_(1 - picks.integers(2) / 16)
+                norms.append((step, whole(model.head.weight).norm()))
+            """,
+            facts="held['norms'] = norms",
+        ),
+        Part(
             "growing_history",
             built="""
                 history, by_step = held["history"] = [], {}

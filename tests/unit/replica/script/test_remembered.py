@@ -2,8 +2,10 @@
 
 import queue
 import shutil
+import sys
 import textwrap
 from contextlib import suppress
+from types import ModuleType
 
 import pytest
 import torch
@@ -89,6 +91,47 @@ def make():
     return count
 count = make()
 """
+ANNEALED = """
+class Gate(torch.nn.Module):
+    calls = 0
+    def forward(self, x):
+        if self.training:
+            self.calls += 1
+        return x * self.calls
+gates = torch.nn.Sequential(torch.nn.Identity(), Gate(), Gate())
+"""
+ROTARY = """
+class Rotary(torch.nn.Module):
+    length = 0
+    def forward(self, length):
+        if length > self.length:
+            self.length, self.table = length, slice(length)
+        self.last = self.table.stop
+        return self.last
+rotary = Rotary()
+"""
+LIBRARY = """
+import time
+class Controller:
+    def __init__(self): self.updates, self._value, self.cache, self.began = 0, 1, None, time.time()
+    @property
+    def value(self): return self._value
+    def update(self):
+        self.updates += 1
+        self._value = self.updates / 2
+    def convert(self, x):
+        if self.cache is None:
+            self.cache, self.is_ready = slice(2), True
+        self.last, self.seconds = x, time.time() - self.began
+        return self.cache.stop * self.is_ready
+class Warmup:
+    def __init__(self, optimizer): self.optimizer, self.count = optimizer, 0
+    def dampen(self):
+        self.count += 1
+        for group in self.optimizer.param_groups:
+            group["lr"] = self.count / 9
+"""
+CONTROLLER = "import library\ncontroller = library.Controller()"
 
 
 def lines(before="", body="pass", *, top="pass", after="", header=f"_ in {BATCHES}"):
@@ -210,6 +253,59 @@ CARRIED = {
         "it, meter = 0, slice(0)", "it += 1\nif it % 4 == 0: use(meter); meter = slice(0)", top="scale = it"
     ),
     "done once": lines("done = False", "if step > 2 and not done: optimizer.param_groups[0]['lr'] /= 2; done = True"),
+    "a count in a forward": lines(ANNEALED, top="scale = gates(1)"),
+    "in a part of the model": lines(ANNEALED + "model.gates = gates", top="scale = model.gates(1)"),
+    "a count that a forward reads": lines(
+        "own = types.SimpleNamespace(it=0)\n"
+        "class Of(torch.nn.Module):\n    def forward(self): return own.it\nof = Of()",
+        "own.it += 1",
+        top="scale = of()",
+    ),
+    "a count in a hook": lines(
+        COUNTER + "same = torch.nn.Identity()\ndef hook(_, x, y): return y * count()\nsame.register_forward_hook(hook)",
+        top="scale = same(1)",
+    ),
+    "a library's count": lines(CONTROLLER, "controller.update()", top="scale = controller.value"),
+    "a library's schedule": lines("import library\nwarmup = library.Warmup(optimizer)", "warmup.dampen()"),
+    "an iterator of its own": lines(
+        "class Up:\n    n = 0\n    def __next__(self): self.n += 1; return self.n\nup = Up()", top="scale = next(up)"
+    ),
+    "numpy's generator": lines("import numpy\nrng = numpy.random.default_rng(0)", top="scale = rng.beta(1, 1)"),
+    "Python's generator": lines("import random\nrng = random.Random(0)", top="if rng.random() < 0.5: scale = 2"),
+    "torch's generator": lines("g = torch.Generator().manual_seed(0)", top="scale = torch.rand((), generator=g)"),
+    "a history": lines("losses = []", "losses.append(measure())", after="results.extend(losses)"),
+    "a history in the loop's file": lines("losses = []", "losses.append(step); torch.save(losses, out / 'losses')"),
+    "with tensors and times": lines(
+        "steps, losses, times = [], [], []",
+        "steps.append(step); losses.append(loss); times.append(time.time())",
+        after="results.extend((a, b.item()) for a, b, _ in zip(steps, losses, times, strict=True))",
+    ),
+    "with arrays in rows": lines(
+        "rows = []",
+        "rows.append({'step': step, 'weights': model.weight.detach().numpy().copy(), 'wide': torch.full([999], step)})",
+        after="results.append(repr(rows))",
+    ),
+    "in a dict of lists": lines(
+        "log = {'loss': [], 'step': []}", "log['loss'].append(measure())", after="results.append(dict(log))"
+    ),
+    "by computed names": lines(
+        "log = collections.defaultdict(list)",
+        "for name in 'ab': log[name].append(step)\nlog['c'].append(step)",
+        after="results.append(dict(log))",
+    ),
+    "by step": lines("log = {}", "log[step] = measure()", after="results.append(log)"),
+    "with a count and a sum": lines(
+        "log, it, total = [], 0, 0",
+        "it += 1; total += step\nif it % 4 == 0: log.append((it, total)); total = 0",
+        after="results.append(log)",
+    ),
+    "a history that a caller reads": lines(
+        "own = types.SimpleNamespace(log=[])\ndef report(): results.extend(own.log)",
+        "own.log.append(step)",
+        after="report()",
+    ),
+    "a total": lines("total = 0", "total += step", after="results.append(total)"),
+    "the last measure": lines("last = None", "if step % 99 == 5: last = measure()", after="results.append(last)"),
 }
 
 LEFT_ALONE = {
@@ -245,10 +341,6 @@ LEFT_ALONE = {
         "if run.is_first:\n"
         "    if file.exists(): lowest = torch.load(file)\n"
         "    if measure() < lowest: lowest = measure(); save(); torch.save(lowest, file)",
-    ),
-    "losses beside the weights": lines(
-        "losses = []",
-        "if run.is_first: losses.append(step); torch.save({'model': model.state_dict(), 'n': losses}, os.devnull)",
     ),
     "a progress bar": lines("", "if i % 2 == 0: print(i, measure())", header=f"i, _ in enumerate(tqdm({BATCHES}))"),
     "a first batch": lines(top="if i == 0: mask = torch.ones(())\nscale = mask", header=ENUMERATED),
@@ -304,6 +396,31 @@ LEFT_ALONE = {
         "if run.is_first and not done: tokenizer.save_pretrained(out); done = True",
     ),
     "a file of figures": lines(body="torch.save(measure(), os.devnull + '' * i)", header=ENUMERATED),
+    "a table in a forward": lines(ROTARY, top="scale = rotary(len(x))", header=f"x in {BATCHES}"),
+    "a buffer in a forward": lines(
+        ROTARY.replace("self.length, self.table = length, slice(length)", "self.grow(length)")
+        .replace("self.table.stop", "len(self.table)")
+        .replace(
+            "rotary = ",
+            "    def grow(self, n): self.length = n; self.register_buffer('table', torch.ones(n))\nrotary = ",
+        ),
+        top="scale = rotary(len(x))",
+        header=f"x in {BATCHES}",
+    ),
+    "a library's cache": lines(CONTROLLER, top="scale = controller.convert(loss if run.step_number > 99 else 1)"),
+    "a bar's count": lines("bar = tqdm(total=9)", "bar.update(); bar.set_postfix(loss=loss)", after="bar.close()"),
+    "losses for a mean": lines("losses = []", "if run.is_first: losses.append(step); print(sum(losses[-9:]))"),
+    "the first parameter": lines(top="scale = next(model.parameters()).numel() + next(iter([1]))"),
+    "an iterator for a log": lines("colors = iter(range(99))", "print(next(colors))"),
+    "a log for each process": lines(
+        "log = open(out.parent / f'{os.getpid()}', 'w')", "log.write('')", after="log.close()"
+    ),
+    "a log that only the first begins": lines(
+        "path = out.parent / 'log'\nif not path.exists(): path.write_text('step')",
+        "with open(path, 'a') as log: log.write('')",
+    ),
+    "a result's file": lines("file = open(out.parent / 'result', 'w')", after="file.close()"),
+    "the first as the last test": lines(top="if run.step_number % 4 == 0 and run.is_first: save()"),
 }
 
 ON_ONE_REPLICA = "{}` for the weights that it saves, but changes it on only one replica"
@@ -367,6 +484,45 @@ REFUSED = {
         lines("it = 0", top="it += 1; scale = it", header=ACCUMULATING),
         "counts its batches in `it` .* for the loss, and a step has 2",
     ),
+    "an iterator": (lines("rates = iter(range(99))", top="scale = next(rates)"), "draws from `rates` .* for the loss"),
+    "an iterator that the loop makes": (
+        lines("more = None", top="if more is None: more = iter(range(99))\nscale = next(more)"),
+        "draws from `more`",
+    ),
+    "further data": (lines(top="scale = x", header=f"_, x in zip({BATCHES}, [1] * 99)"), r"draws from `\[1\] \* 99`"),
+    "a history of the first": (
+        lines("losses = []", "if run.is_first: losses.append(step)", after="use(losses)"),
+        "reports `losses`, but adds to it on only one replica",
+    ),
+    "beside the weights": (
+        lines("losses = []", "if run.is_first: losses.append(step); torch.save({'n': losses}, os.devnull)"),
+        "reports `losses`",
+    ),
+    "a history of enumerate": (lines("log = []", "log.append(i)", after="use(log)", header=ENUMERATED), "in `i` for"),
+    "a history of objects": (
+        lines("log = []", "log.append(slice(step))", after="use(log)"),
+        "needs the script's `log` .* for what it reports",
+    ),
+    "a switch that saves": (
+        lines("last = -1", "if step // 4 != last: last = step // 4; model.train(last < 1); save(f'{last}')"),
+        "saves its weights in the block that changes `last`",
+    ),
+    "the first before the step": (
+        lines(top="if run.is_first and run.step_number % 4 == 0: save()"),
+        "make run.is_first the last test",
+    ),
+    "a log that is emptied": (
+        lines("log = open(out / 'log.txt', 'w')", "print(step, file=log)"),
+        "adds to log.txt .* each restart would empty",
+    ),
+    "a table that is emptied": (
+        lines("import csv\ntable = csv.DictWriter(open(out / 'log.csv', 'w'), ['a'])", "table.writerow({})"),
+        "adds to log.csv",
+    ),
+    "a log with a first line": (
+        lines("(out / 'log').write_text('step')", "with open(out / 'log', 'a') as log: log.write('')"),
+        "adds to out / 'log'",
+    ),
 }
 
 
@@ -378,6 +534,10 @@ class KilledError(Exception):
 def result_of(run_as_launched, tmp_path, monkeypatch):
     """Returns a script's weights, files and results. A restart loads what a peer would send."""
     after_pass, out = ScriptLoop._after_pass, tmp_path / "out"
+    (library := tmp_path / "site-packages" / "library.py").parent.mkdir()
+    library.write_text(LIBRARY)
+    monkeypatch.setitem(sys.modules, "library", module := ModuleType("library"))
+    exec(compile(LIBRARY, library, "exec"), vars(module))
 
     def result(text, *, restart=None, is_in_function=False):
         # The search for lost copies would find them in a list.
@@ -434,6 +594,7 @@ def test_what_a_restart_does_not_change_is_neither_refused_nor_carried(kind, is_
 
 @pytest.mark.parametrize("is_in_function", [False, True])
 @pytest.mark.parametrize("kind", REFUSED)
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning", "ignore::ResourceWarning")
 def test_what_cannot_be_carried_is_refused_by_name(kind, is_in_function, result_of):
     text, message = REFUSED[kind]
 
@@ -455,6 +616,94 @@ def test_a_batch_that_ends_no_step_is_not_counted(before, change, run_as_launche
     own = run_as_launched(TOP + lines(f"own = {before}", top=top, header=ACCUMULATING))["own"]
 
     assert torch.as_tensor(own).sum() == STEPS
+
+
+@pytest.mark.parametrize("entry", ["", "state['g'] = "], ids=["in a variable", "in the state"])
+def test_each_batch_of_a_step_gets_the_same_numbers_of_a_generator_as_each_rank_does(
+    entry, run_as_launched, monkeypatch
+):
+    end_batch = Remembered.end_batch
+    monkeypatch.setattr(Remembered, "end_batch", lambda self, _: end_batch(self, 1))
+    before, top = f"g = {entry}torch.Generator().manual_seed(0)", "scale = torch.rand((), generator=g)"
+
+    model = run_as_launched(TOP + lines(before, top=top, header=ACCUMULATING))["model"]
+
+    generator = torch.Generator().manual_seed(0)
+    assert model.weight[0, 0].item() == pytest.approx(sum(torch.rand((), generator=generator) for _ in range(STEPS)))
+
+
+def test_threads_in_a_list_stay_behind_and_a_history_beside_them_does_not(result_of):
+    body = "threads.append(threading.Thread(target=use)); threads[-1].start(); log.append(step)"
+    text = lines("import threading\nthreads, log = [], []", body, after="[t.join() for t in threads]; results += log")
+
+    assert result_of(text, restart=RESTART)[2] == list(range(1, STEPS + 1))
+
+
+def test_a_long_history_of_tensors_adds_no_tensors_to_the_state(run_as_launched):
+    body = "log.extend(torch.ones(100)); results[:] = run._loop._state.export()"
+
+    assert run_as_launched(TOP + lines("log = []", body, after="use(log)"))["results"] == ["json"]
+
+
+def test_an_evaluation_does_not_advance_a_count_in_a_forward(run_as_launched):
+    before = ANNEALED.replace("self.training", "True") + "def evaluate(): return gates(1)"
+    text = lines(before, "run._loop._evaluate_as_the_script(); results[:] = [gates[1].calls]", top="scale = gates(1)")
+
+    assert run_as_launched(TOP + text.replace("steps=12", "steps=12, evaluate=evaluate"))["results"] == [STEPS]
+
+
+def test_a_count_at_the_beginning_of_each_step_is_neither_refused_nor_taken_back(run_as_launched):
+    text = lines("it, begins = 0, True", top="if begins: it += 1\nscale = it", header=ACCUMULATING)
+
+    assert run_as_launched(TOP + text.replace("if run.step", "if begins := run.step"))["it"] == STEPS
+
+
+TRAINER = """
+import transformers
+class Net(torch.nn.Module):
+    def forward(self, x): return {{"loss": -model.weight.sum()}}
+class Callback(transformers.TrainerCallback):
+    calls, lowest, log = 0, 9, results
+    def {}
+class Own(elastic_train.Trainer):
+    calls = 0
+    def compute_loss(self, *arguments, **named):
+        self.calls += 1
+        return super().compute_loss(*arguments, **named) * {}
+(net := Net()).inner, callback = model, Callback()
+options = dict(max_steps=12, logging_steps=1, max_grad_norm=0, report_to=[], use_cpu=True, disable_tqdm=True)
+arguments = transformers.TrainingArguments(str(out), **options)
+Own(net, arguments, train_dataset=[{{"x": 0}}] * 40, callbacks=[callback], optimizers=(optimizer, None)).train()
+use(callback.log)
+"""
+OF_TRAINERS = {
+    "a callback's count": (
+        "on_step_begin(self, *_, **named): self.calls += 1; named['optimizer'].param_groups[0]['lr'] = self.calls",
+        1,
+    ),
+    "a callback's history": ("on_log(self, _, state, *__, **___): self.log.append(state.global_step)", 1),
+    "a subclass's count": ("on_save(self): pass", "self.calls"),
+}
+
+
+@pytest.mark.parametrize("kind", OF_TRAINERS)
+def test_what_a_trainer_remembers_is_carried(kind, result_of, monkeypatch):
+    text = TRAINER.format(*OF_TRAINERS[kind])
+    expected = result_of(text)
+
+    assert result_of(text, restart=RESTART) == expected
+    monkeypatch.setattr(Remembered, "values", lambda _: {})
+    assert result_of(text, restart=RESTART) != expected
+
+
+def test_a_callback_that_keeps_the_lowest_loss_of_its_evaluations_is_refused(result_of):
+    method = (
+        "on_evaluate(self, *_, metrics, **__):\n        if metrics['a'] < self.lowest: self.lowest = measure(); save()"
+    )
+    text = TRAINER.format(method, 1).replace("Own(net", "evaluate = (own := Own(net")
+
+    with pytest.raises(ConfigError, match="lowest` for the weights that it saves, but changes it on only one replica"):
+        result_of(text.replace(".train()", ")._held_out_loss; own.train()"))
 
 
 def test_a_guard_is_not_taken_back_without_what_it_guards(run_as_launched, monkeypatch):
