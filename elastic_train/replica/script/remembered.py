@@ -392,7 +392,8 @@ class _Choice:
     def _is_key(self, variable: Variable) -> bool:
         """Return whether it tells a module or a library that a table is large enough, as with RoPE."""
         is_inner = self._is_of_library(variable) or Origin.INPUT in self._loop.changes[variable][0].conditions
-        if not (is_inner and self._is_guard(variable)):
+        saves = (each.occasions for each in self._loop.effects if each.what == SAVES)
+        if not (is_inner and self._is_guard(variable)) or any(variable in _variables_in(each) for each in saves):
             return False
         makes = any(not isinstance(each.read(), int | float) for each in self._controlled_by(variable))
         return makes or variable in _variables_in(self._loop.configuring)
@@ -408,8 +409,8 @@ class _Choice:
         is_number = _is_plain(value) and not isinstance(value, bool | str | None)
         is_computed = any(_variables_in(each.data) for each in changes)
         is_record = self._is_guard(variable) and any(Origin.MEASURE in each.data for each in changes)
-        tested = _variables_in(changes[0].conditions) & self._loop.changes.keys() - {variable}
-        follows_count = any(each in change.data for each in tested for change in self._loop.changes[each])
+        used = _variables_in(changes[0].data | changes[0].conditions) & self._loop.changes.keys() - {variable}
+        follows_count = any(each in change.data for each in used for change in self._loop.changes[each])
         is_mark = (value is None and is_record) or (isinstance(value, bool) and follows_count)
         return not ((is_number and is_computed) or is_mark or is_generator(value))
 
