@@ -129,8 +129,8 @@ class ScriptLoop:
     def is_first(self) -> bool:
         if self._is_left and sys.exception() is None:
             self.end_after_break()
-        if self._trainer and self._is_in_step and not self._group.rank and self._guards.remembered.asks_to_save():
-            self._trainer.deputy.await_first(self.step_number, has_stepped=self._has_stepped)
+        if self._trainer and self._is_in_step and self._guards.remembered.asks_to_save():
+            self._trainer.await_first(has_stepped=self._has_stepped)
         if self._thread is not None:
             return self._thread.is_first
         return not dist.is_initialized() or dist.get_rank() == 0
@@ -154,7 +154,6 @@ class ScriptLoop:
                 "run.step(loss) has no batch: call it once for each batch of run.batches, which gives a batch to "
                 "several steps with repeat=STEPS"
             )
-        self._mark_lines()
         with self._on_host(), self._guards.other_optimizers.in_the_run():
             is_new = self._take_pass(loss, weight)
             if not (is_new or self._is_warming_up):
@@ -399,11 +398,6 @@ class ScriptLoop:
             raise
         finally:
             self._is_lent = False
-        self._mark_lines()
-
-    def _mark_lines(self) -> None:
-        if self._trainer is not None and not self._is_warming_up:
-            self._trainer.deputy.mark(self.step_number, has_stepped=self._has_stepped)
 
     def _take_pass(self, loss: torch.Tensor, weight: int) -> bool:
         """Return whether the script is to hear of a step."""

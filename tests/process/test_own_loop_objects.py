@@ -375,6 +375,27 @@ def test_another_replica_saves_for_a_first_that_dies_in_its_step_or_its_save(lau
 
 
 @pytest.mark.slow
+@pytest.mark.extended
+def test_a_replica_of_two_ranks_saves_for_a_first_that_hangs_in_its_save(launch, tmp_path):
+    source = (
+        textwrap.dedent(DIES_AS_IT_SAVES).replace("BEFORE", "pass").replace("AFTER", SAVE.format("run.step_number"))
+    )
+    source = source.replace("os.kill(os.getpid(), 9)", "__import__('threading').Event().wait()").replace(
+        "history = []",
+        "history = []\ntorch.distributed.init_process_group('gloo')\n"
+        "wrapped = torch.nn.parallel.DistributedDataParallel(model)",
+    )
+    (script := tmp_path / "train.py").write_text(source.replace("join(model,", "join(wrapped,"))
+    layout = {"orchestrator.replicas": 2, "orchestrator.procs_per_replica": 2}
+    settings = {"training.steps": 25, "recovery.hang_timeout_s": 10, "diloco.grace_s": 2}
+    run = launch(str(script), *as_flags(layout | settings), arguments=(str(tmp_path),))
+
+    assert run.wait(END_S) == 0, run.tail()
+    assert torch.load(tmp_path / "20.pt")["weight"].tolist() == [[20, 20]]
+    assert [event["replica"] for event in named(run, "failure_detected")] == [0]
+
+
+@pytest.mark.slow
 def test_a_lowest_loss_that_only_one_replica_knows_is_refused_before_the_first_step(launch, tmp_path):
     source = REMEMBERS_IN_VARIABLES.replace("run.step(loss) and", "run.step(loss) and run.is_first and")
     (script := tmp_path / "train.py").write_text(textwrap.dedent(source))

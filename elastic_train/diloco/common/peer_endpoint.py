@@ -53,8 +53,8 @@ class PeerEndpoint:
         self._state_hash = 0
         self._expected_sync = ExpectedSync(0.0, 0.0)
         self._is_registered = False
-        self.mark = 0
-        """How far the trainer has come between two syncs, for a peer that asks."""
+        self.summed_step = 0
+        """With averaged gradients, the last outer step for whose sum the replica has had all its passes."""
         self.server = PeerServer(
             settings.host,
             settings.token,
@@ -133,7 +133,7 @@ class PeerEndpoint:
             "slot": self._settings.slot,
             **self._progress._asdict(),
             "state_hash": self._state_hash,
-            "mark": self.mark,
+            "summed_step": self.summed_step,
             "sync_in_us": round(max(0.0, sync_at - runtime.monotonic()) * 1e6),
             "step_us": round(step_s * 1e6),
         }

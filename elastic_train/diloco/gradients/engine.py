@@ -372,6 +372,7 @@ class GradientEngine(OuterSync):
 
     def _finish_step(self, quorum: StandingQuorum) -> Sync:
         began, schedule, outer_step = runtime.monotonic(), self._schedule, self._outer_step + 1
+        self._connections.endpoint.summed_step = outer_step
         # If one replica saves or evaluates after this step, its peers would wait for it in the next all-reduce, which
         # fails after diloco.timeout_s. So the standing quorum ends here, and they wait for the next quorum instead.
         # Changes end it too, since they may bring a checkpoint, or other micro-batches.

@@ -25,10 +25,11 @@
 - ``lost_copies``: notices such copies that cannot be carried
 - ``remembered``: its other variables on which the result depends, such as a count or the lowest loss
 - ``round_walk``: follows a round of its loop to find those
+- ``statement_walk``: the part of that which knows Python
 - ``traced``: the values that it computes with
 - ``dependence``: what it notes
 - ``scopes``: tells what the names in its source stand for
-- ``emptied_logs``: notices a log that each start would empty
+- ``log_files``: finds the files that its loop adds to
 - ``deputy``: lets another replica save if the first fails just then
 - ``liveness``: tells whether it may still read a variable
 - ``source_walk``: follows a name through its source for that

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import NamedTuple
+from typing import IO, Any, NamedTuple
 
 from elastic_train.replica.script.scopes import Variable
 
@@ -43,11 +43,18 @@ class Tested(NamedTuple):
     """As ``count == 0`` or ``mask is None``, under which a script sets something up."""
 
 
-class Asked(NamedTuple):
-    """A place where the script asks for ``run.is_first``."""
+class Place(NamedTuple):
+    """Of a statement, without its block."""
 
     file: str
-    line: int
+    lines: range
+
+
+class Asked(NamedTuple):
+    """The script's question for ``run.is_first``."""
+
+    places: tuple[Place, ...]
+    """From the loop's statement to that of the question, in a function that it calls."""
     conditions: Sources
     is_before_step: bool
 
@@ -98,8 +105,12 @@ class Round:
     """The variables that it hands to a save."""
     configuring: Sources = frozenset()
     """The conditions of what it does to the model and no state has, such as ``model.apply``."""
-    reported: set[Variable] = field(default_factory=set)
-    """Those that it writes whole into a file, or that the lines after the loop read."""
+    written: set[Variable] = field(default_factory=set)
+    """Those that it writes whole into a file, or from which the lines after the loop write one."""
+    read_after: set[Variable] = field(default_factory=set)
+    """By those lines."""
+    files: set[IO[Any]] = field(default_factory=set)
+    """The open ones that it adds to."""
     emptied: list[str] = field(default_factory=list)
     """The files that it adds to, and that each start of the script empties."""
 

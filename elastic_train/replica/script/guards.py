@@ -16,6 +16,7 @@ from elastic_train.replica.script.other_optimizers import OtherOptimizers
 from elastic_train.replica.script.remembered import Remembered, find_remembered
 from elastic_train.replica.script.state import ScriptState
 from elastic_train.replica.script.state_encoding import is_generator
+from elastic_train.replica.script.statement_walk import TrainedParts
 from elastic_train.replica.script.step import ScriptStep
 from elastic_train.replica.script.variables import Found, reached_from, script_variables
 from elastic_train.replica.script.weight_copies import WeightCopies
@@ -84,7 +85,7 @@ class Guards:
         ]
         parts = [*self._model.modules(), *optimizers, *groups, *stepped, *copies, *self._data]
         carried = [*groups, *in_state, *copies, *self._data, *self._trained()]
-        return find_remembered(evaluate, _ids(parts), _ids(carried))
+        return find_remembered(evaluate, TrainedParts(self._model, _ids(parts)), _ids(carried))
 
     def _variables(self) -> dict[str, Any]:
         hooks = [[*each._optimizer_step_post_hooks.values()] for each in self._parts.optimizers]

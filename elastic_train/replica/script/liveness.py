@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 from collections.abc import Iterable, Sequence
+from itertools import pairwise
 from types import FrameType
 
 from elastic_train.replica.script.running_source import files_with, having, tree_of
@@ -68,6 +69,25 @@ def line_of(frame: FrameType) -> Line:
         if not around:
             return Line(nodes, {name: value for name, value in locals_of(frame).items() if type(value) is bool})
         nodes.append(around[0])
+
+
+def lines_around(frame: FrameType, loop: ast.AST) -> tuple[list[ast.stmt], list[ast.stmt]]:
+    """Return those of its function before and after the loop, or the line that has led there."""
+    line, earlier, later = line_of(frame), list[ast.stmt](), list[ast.stmt]()
+    nodes = line.nodes[line.nodes.index(line.scope) : line.nodes.index(loop) + 1 if loop in line.nodes else None]
+    for outer, inner in reversed(list(pairwise(nodes))):
+        for block in (getattr(outer, field, []) for field in ("body", "orelse")):
+            if inner in block:
+                earlier, later = block[: block.index(inner)] + earlier, later + block[block.index(inner) + 1 :]
+        later += getattr(outer, "finalbody", [])
+    return earlier, later
+
+
+def own_lines(statement: ast.stmt) -> range:
+    """Return their numbers, without those of its block."""
+    block = getattr(statement, "body", None)
+    last = max(statement.lineno, block[0].lineno - 1) if block else statement.end_lineno or 0
+    return range(statement.lineno, last + 1)
 
 
 def _statements(node: ast.AST) -> list[ast.stmt | ast.ExceptHandler]:

@@ -10,8 +10,9 @@ import ast
 import inspect
 import os
 import pickle
+import zlib
 from collections import defaultdict, deque
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from itertools import islice
@@ -37,11 +38,13 @@ from elastic_train.replica.script.liveness import is_variable_live, line_of
 from elastic_train.replica.script.round_walk import follow_round
 from elastic_train.replica.script.scopes import Variable
 from elastic_train.replica.script.state_encoding import MISSING, is_generator, set_generator, state_of
+from elastic_train.replica.script.statement_walk import TrainedParts
 from elastic_train.replica.script.variables import OWN_TRAINER, is_installed, script_frames
 
 _PLAIN = (type(None), bool, int, float, str, PosixPath, np.float32, np.float64, np.int64, np.ndarray, torch.Tensor)
 _LOOKED_AT, _MOST_NUMBERS = 16, 1 << 16
 """The entries of a container that tell whether it is plain, and the largest tensor that each batch copies."""
+_SEED = " (seed)"
 
 
 class Remembered:
@@ -53,17 +56,23 @@ class Remembered:
         Raises:
             ConfigError: a restart would change the script's result all the same.
         """
-        choice = _Choice(loop or Round(), carried)
+        choice = _Choice(loop := loop or Round(), carried)
         if refusal := next(choice.refusals(), ""):
             raise ConfigError(refusal)
         self._variables = {each.path: each for each in (*choice.needed, *choice.wanted) if not choice.travels(each)}
         self._needs = {each.path: f"`{each.path}` ({choice.line(each)}) for {to}" for each, to in choice.needed.items()}
         self._counts = {each.path for each, to in choice.needed.items() if _trains(to) and choice.only_counts(each)}
-        self.histories = {each.path for each in choice.histories}
-        """The lists and dicts that grow in the loop, and that the script reports."""
+        self._printed = {each.path for each in choice.histories if not choice.is_among(each, loop.written)}
+        """The histories that no file gets."""
+        self._training = {each.path for each, to in choice.needed.items() if _trains(to)}
         sums = [*self._variables.values(), *(each for each in choice.needed if is_generator(each.read()))]
         self._sums = {each.path: each for each in sums if choice.grows_with_batches(each)}
-        self._saving_lines = {(each.file, each.line) for each, _ in choice.asks_to_save()}
+        self._files = loop.files
+        self._saving_lines = {each.places for each, _ in choice.asks_to_save()}
+        generators = {path: each.read() for path, each in self._variables.items() if is_generator(each.read())}
+        self._seeds = {path + _SEED: _digest_of(each) for path, each in generators.items()}
+        self._other_seeds: set[str] = set()
+        """Of the generators that the sender of a state has seeded otherwise. This script then keeps its own numbers."""
         self._undo: dict[str, tuple[Any, Callable[[], object]]] = {}
         """As ``_present_sums``, when the batch began."""
         self.has_made_no_step = False
@@ -77,28 +86,34 @@ class Remembered:
     def values(self) -> dict[str, Any]:
         """Return what a peer or a checkpoint must get."""
         values = {path: each.read() for path, each in self._variables.items()}
-        return {
+        return self._seeds | {
             at: each for at, each in values.items() if each is not MISSING and (at in self._needs or _is_plain(each))
         }
 
     def load(self, path: str, load: Callable[[Any], Any]) -> None:
         """``load`` takes the variable's present value, and returns the one that it is to have."""
-        if path in self._variables and (value := load(self._variables[path].read())) is not MISSING:
+        if path in self._seeds and load(None) != self._seeds[path]:
+            self._other_seeds.add(path.removesuffix(_SEED))
+        is_wanted = path in self._variables and path not in self._other_seeds
+        if is_wanted and (value := load(self._variables[path].read())) is not MISSING:
             _write(self._variables[path], value)
 
     def asks_to_save(self) -> bool:
         """Return whether the script's running line decides on a save by ``run.is_first``."""
-        frames = script_frames()[:1] if self._saving_lines else []
-        return any((each.f_code.co_filename, each.f_lineno) in self._saving_lines for each in frames)
+        running = [(each.f_code.co_filename, each.f_lineno) for each in script_frames()] if self._saving_lines else []
+        return any(
+            all(any(file == place.file and line in place.lines for file, line in running) for place in places)
+            for places in self._saving_lines
+        )
 
     def why_not_carried(self, path: str) -> str:
         """Return the problem with one whose value cannot be encoded; empty if the run can do without."""
-        if path not in self._needs or (path in self.histories and _is_of_process(self._variables[path].read())):
+        if path not in self._needs or path in self._printed:
             return ""
         return (
             f"a restarted replica needs the script's {self._needs[path]}, but cannot get this "
-            f"{type(self._variables[path].read()).__name__}: make it before the loop, or keep only tensors, arrays, "
-            "numbers and strings in it"
+            f"{type(self._variables[path].read()).__name__}: keep only tensors, arrays, numbers and strings in it, "
+            "or make that object before the loop"
         )
 
     def begin_batch(self) -> None:
@@ -106,8 +121,8 @@ class Remembered:
 
     @contextmanager
     def taken_back(self) -> Iterator[None]:
-        """Undo what the block adds."""
-        before = self._present_sums()
+        """Undo what the block adds to those that steer the training."""
+        before = {path: each for path, each in self._present_sums().items() if path in self._training}
         try:
             yield
         finally:
@@ -119,6 +134,10 @@ class Remembered:
         Raises:
             ConfigError: with several ``passes`` in each step, no number of batches is the expected one.
         """
+        # A kill would lose the rows in a buffer, and no replica repeats their steps.
+        for file in self._files:
+            if not file.closed:
+                file.flush()
         undo, self._undo = self._undo if self.has_made_no_step else {}, {}
         self.has_made_no_step = False
         if passes == 1:
@@ -132,7 +151,7 @@ class Remembered:
 
     def release(self) -> None:
         """Let the script free them."""
-        self._variables, self._undo, self._sums = {}, {}, {}
+        self._variables, self._undo, self._sums, self._seeds, self._files = {}, {}, {}, {}, set()
 
     def _present_sums(self) -> dict[str, tuple[Any, Callable[[], object]]]:
         """Return by path the value, and what takes back a change to that in place."""
@@ -166,7 +185,7 @@ class _Choice:
         for effect in sorted(loop.effects, key=lambda each: each.what == SAVES):
             self._follow(effect.occasions, effect.what, lasts=True)
             self._follow(effect.data, effect.what, lasts=False)
-        reported = [each for each in loop.changes if self._is_reported(each)]
+        reported = [each for each in loop.changes if self.is_among(each, loop.written | loop.read_after)]
         self.histories = [each for each in reported if self._is_history(each) and each not in self.needed]
         for history in self.histories:
             self.needed[history] = REPORTS
@@ -197,7 +216,7 @@ class _Choice:
         for each in self._loop.emptied:
             yield (
                 f'the script\'s loop adds to {each}, which each restart would empty: open it only with "a", and write '
-                "its first line under `if run.is_first:`"
+                "its first line only if it is empty"
             )
         for what, drawn in sorted(self._drawn):
             yield (
@@ -222,7 +241,7 @@ class _Choice:
                 yield (
                     f"the script reports `{variable.path}`, but adds to it on only one replica "
                     f"({self.line(variable)}), and the next would lack its beginning: let every replica add to it, and "
-                    "only the first write it. Or use run.log"
+                    "only the first write it. Or append each entry to a file"
                 )
             elif self._is_of_first(variable):
                 yield (
@@ -237,12 +256,18 @@ class _Choice:
         saves = [each.occasions for each in self._loop.effects if each.what == SAVES]
         return [(each, conditions) for conditions in saves for each in conditions if isinstance(each, Asked)]
 
+    def is_among(self, variable: Variable, variables: Collection[Variable]) -> bool:
+        """Return whether it is one of them, or an entry of one."""
+        is_entry = issubclass(type(variable.owner), dict) and any(each.read() is variable.owner for each in variables)
+        return is_entry or variable in variables
+
     def line(self, variable: Variable) -> str:
         return self._loop.changes[variable][0].line
 
     def travels(self, variable: Variable) -> bool:
-        """Return whether it does so anyway."""
-        return id(variable.owner) in self._carried or id(variable.read()) in self._carried
+        """Return whether it does so anyway. A module's ``state_dict`` lacks its plain attributes."""
+        has_owner = id(variable.owner) in self._carried and not isinstance(variable.owner, torch.nn.Module)
+        return has_owner or id(variable.read()) in self._carried
 
     def grows_with_batches(self, variable: Variable) -> bool:
         """Unlike what a guard such as ``if not done:`` lets happen only once, or a flag only once in a step."""
@@ -258,12 +283,12 @@ class _Choice:
 
     def _refusals_of_saves(self) -> Iterator[str]:
         for asked, conditions in self.asks_to_save():
-            later = conditions - asked.conditions - {Origin.FIRST}
+            later, (file, lines) = conditions - asked.conditions - {Origin.FIRST}, asked.places[0]
             # The deputy would wait for the first's whole pass in each step.
             if asked.is_before_step and self._varies(later):
                 yield (
-                    f"the script asks for run.is_first before run.step ({os.path.basename(asked.file)}, line "
-                    f"{asked.line}), and only then whether to save, so no replica could save for one that fails: make "
+                    f"the script asks for run.is_first before run.step ({os.path.basename(file)}, line "
+                    f"{lines.start}), and only then whether to save, so no replica could save for one that fails: make "
                     "run.is_first the last test before the save"
                 )
         for save in (each for each in self._loop.effects if each.what == SAVES and self._varies(each.data)):
@@ -370,16 +395,19 @@ class _Choice:
         origins = [(each.data, each.data | each.conditions) for each in changes]
         return any(Origin.CLOCK in each and Origin.MEASURE not in each for pair in origins for each in pair)
 
-    def _is_reported(self, variable: Variable) -> bool:
-        owners = (each.read() for each in self._loop.reported)
-        is_entry = issubclass(type(variable.owner), dict) and any(each is variable.owner for each in owners)
-        return is_entry or variable in self._loop.reported
-
     def _is_history(self, variable: Variable) -> bool:
         """Unlike a cache, it grows whatever it has. One of the weights is too large, and left to ``LostCopies``."""
-        changes, is_container = self._loop.changes[variable], issubclass(type(variable.read()), list | dict | deque)
+        changes, value = self._loop.changes[variable], variable.read()
         grows = any(variable in each.data for each in changes) and not self._is_guard(variable)
-        return is_container and grows and not any(Origin.WEIGHTS in each.data for each in changes)
+        is_container = hasattr(type(value), "__setitem__") or type(value) is set
+        if not (is_container and grows) or any(Origin.WEIGHTS in each.data for each in changes):
+            return False
+        # What one replica collects for a while, or only prints, is its own affair.
+        is_window = (
+            getattr(value, "maxlen", None) if type(value) is deque else any(variable not in c.data for c in changes)
+        )
+        is_kept = self.is_among(variable, self._loop.written) and not (is_window or self._is_timer(variable))
+        return is_kept or not self._is_of_first(variable)
 
     def _is_figure(self, variable: Variable) -> bool:
         """Return whether it is a sum or a rare measure without which a restarted script sets nothing up."""
@@ -418,9 +446,7 @@ class _Choice:
         return all(Origin.FIRST in each.data | each.conditions for each in self._loop.changes[variable])
 
 
-def find_remembered(
-    evaluate: Callable[[], object] | None, parts: Container[int], carried: Container[int]
-) -> Remembered:
+def find_remembered(evaluate: Callable[[], object] | None, parts: TrainedParts, carried: Container[int]) -> Remembered:
     """Return those of the loop that asks for a batch. The arguments are as for ``follow_round`` and ``Remembered``."""
     for frame in script_frames(with_trainer=True):
         is_library = is_installed(frame.f_code.co_filename) and frame.f_globals.get("__name__") != OWN_TRAINER
@@ -446,13 +472,9 @@ def _write(variable: Variable, value: Any) -> None:
     variable.write(value)
 
 
-def _is_of_process(history: Any) -> bool:
-    """Return whether it holds threads, files or the like, which mean nothing to another process."""
-    try:
-        pickle.dumps(next(reversed(history.values() if isinstance(history, dict) else history), None))
-    except Exception:
-        return True
-    return False
+def _digest_of(generator: Any) -> int:
+    state = state_of(generator)
+    return zlib.crc32(state.numpy() if isinstance(state, torch.Tensor) else pickle.dumps(state))
 
 
 def _is_live(variable: Variable) -> bool:
@@ -464,7 +486,7 @@ def _is_unset(variable: Variable) -> bool:
 
 
 def _is_plain(value: Any, depth: int = 3) -> bool:
-    """A list of tensors is not: one for each step would outlast a joiner's timeouts."""
+    """A list of tensors is not, as it may be a large cache."""
     if type(value) in (dict, list, tuple) and depth:
         entries = list(islice(value.values() if type(value) is dict else value, _LOOKED_AT))
         has_tensors = type(value) is list and any(type(each) in (torch.Tensor, np.ndarray) for each in entries)

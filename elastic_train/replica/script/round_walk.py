@@ -1,8 +1,7 @@
 """Follows one round of a script's loop through its source, and notes what each of its effects depends on.
 
-The script's objects exist by then, so the walk knows which function a call means, and enters the script's own. Of any
-other call it assumes that the result depends on all arguments. It enters a module's ``forward`` and a library's methods
-only to see what their objects remember.
+It enters the script's own functions. Of any other call it assumes that the result depends on all arguments. It enters a
+module's ``forward`` and a library's methods only to see what their objects remember.
 """
 
 from __future__ import annotations
@@ -10,60 +9,62 @@ from __future__ import annotations
 import ast
 import os
 import shutil
-from collections import deque
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
-from itertools import pairwise
-from types import BuiltinFunctionType, FrameType, GeneratorType, MethodType
-from typing import Any, NamedTuple
+from collections import Counter, deque
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from pathlib import PurePath
+from types import BuiltinFunctionType, FrameType, GeneratorType, MethodType, ModuleType
+from typing import Any
 
 import torch
 
 from elastic_train.replica.script.dependence import (
     SAVES,
-    Asked,
-    Assignment,
     Effect,
     NextElement,
     Origin,
     Round,
     Sources,
-    Tested,
-    without_set_up,
 )
-from elastic_train.replica.script.emptied_logs import emptied_file, emptied_path
-from elastic_train.replica.script.liveness import line_of
-from elastic_train.replica.script.running_source import tree_of
-from elastic_train.replica.script.scopes import Scope, Variable, Variables, with_source
+from elastic_train.replica.script.liveness import lines_around
+from elastic_train.replica.script.log_files import emptied_name, emptied_paths, file_of, is_of_process, opened_path
+from elastic_train.replica.script.scopes import Variable, Variables
 from elastic_train.replica.script.source_walk import name_of
 from elastic_train.replica.script.state_encoding import MISSING, is_generator
+from elastic_train.replica.script.statement_walk import (
+    MOST_ELEMENTS,
+    MOST_LINES,
+    OF_LAYOUT,
+    StatementWalk,
+    TrainedParts,
+    as_tested,
+)
 from elastic_train.replica.script.traced import (
     Traced,
-    TracedMethod,
-    any_of,
-    holding,
     method_of,
     sources_of,
     whole_variables,
     without_origins,
 )
-from elastic_train.replica.script.variables import attributes_of, is_installed, is_own_module, modules_of, script_frames
+from elastic_train.replica.script.variables import (
+    attributes_of,
+    is_installed,
+    is_of_script,
+    is_own_module,
+    script_frames,
+)
 
-_MOST_ELEMENTS = 8
-"""Of a list of optimizers or callbacks, say."""
-_MOST_LINES, _MOST_INNER_LINES, _DEPTH = 5000, 400, 8
-"""Beyond them the walk enters no function, since its time grows with the ways to reach one. The second limit is for
-each ``forward`` and each call of a library."""
+_MOST_INNER_LINES = 400
+"""As ``MOST_LINES``, for each ``forward`` and each call of a library."""
 _CLOCKS = ("time", "monotonic", "perf_counter", "time_ns", "now")
 _ADDING = ("append", "appendleft", "extend", "add_", "sub_", "mul_", "div_", "lerp_", "addcmul_")
 _OF_CONTAINERS = ("insert", "pop", "popleft", "heappush", "heappop", "heappushpop", "heapreplace", "insort")
 _OVERWRITING = ("clear", "copy_", "zero_", "fill_", "fill")
 _UPDATING = (*_ADDING, "copy_", "zero_", "fill_", "clamp_", "step", "update", "update_parameters", "load_state_dict")
 _OF_PARTS = ("parameters", "named_parameters", "modules", "named_modules", "buffers", "values", "items", "detach")
-_OF_LAYOUT = ("len", "shape", "size", "numel", "dim", "device", "dtype")
 _CONFIGURING = ("train", "eval", "apply", "requires_grad_", "to", "setattr", "gradient_checkpointing_enable")
 _PICKLING = ("pickle", "cloudpickle", "dill", "joblib")
 _SAVING_WEIGHTS = ("save_pretrained", "save_model", "save_state", "save_checkpoint")
-_REPORTING = ("save", "dump", "DataFrame", "plot", "write_text")
+_WRITING = ("save", "dump", "DataFrame", "plot", "write", "to_csv", "to_json", "imsave", "mimsave")
 _MOVING_FILES = (
     shutil.copy,
     shutil.copy2,
@@ -76,81 +77,63 @@ _MOVING_FILES = (
 )
 
 
-class _Call(NamedTuple):
-    """Of a function that the walk is in."""
-
-    file: str
-    conditions: Sources
-    results: list[Traced]
-    arguments: Sequence[Traced] = ()
-
-
 def follow_round(
-    frame: FrameType, loop: ast.For | ast.While, evaluate: Callable[[], object] | None, parts: Container[int]
+    frame: FrameType, loop: ast.For | ast.While, evaluate: Callable[[], object] | None, parts: TrainedParts
 ) -> Round:
-    """``parts`` are the ids of the objects whose change is an effect."""
     variables = Variables()
     first = _Walk(variables, frame, loop, parts, None)
     first.round(evaluate)
-    found = _Walk(variables, frame, loop, parts, first).round(evaluate)
     frames = script_frames(with_trainer=True)
-    for each in frames[frames.index(frame) :]:
-        if not is_installed(each.f_code.co_filename):
-            found.reported |= _Walk(variables, each, loop, parts, first).read_by(_lines_after(each, loop))
+    own = [each for each in frames[frames.index(frame) :] if not is_installed(each.f_code.co_filename)]
+    around = [_Walk(variables, each, loop, parts, first) for each in own]
+    emptied = {name for each in around for name in each.emptied_before()}
+    found = _Walk(variables, frame, loop, parts, first, emptied).round(evaluate)
+    for each in around:
+        each.note_lines_after(found)
     return found
 
 
-class _Walk:
+class _Walk(StatementWalk):
     def __init__(
         self,
         variables: Variables,
         frame: FrameType,
         loop: ast.For | ast.While,
-        parts: Container[int],
+        parts: TrainedParts,
         first: _Walk | None,
+        emptied: Container[str] = (),
     ) -> None:
-        """The variables that a ``first`` walk has not seen change are settings, which may rule out a branch."""
-        self._variables, self._loop, self._parts = variables, loop, parts
-        self._round: Round = Round()
-        self._changing: Container[Variable] | None = first._round.changes if first else None
+        """
+        Args:
+            first: an earlier walk of the round, which has seen what changes.
+            emptied: as from ``emptied_before``.
+        """
+        super().__init__(variables, frame, parts, first._round.changes if first else None)
+        self._frame, self._loop, self._emptied = frame, loop, emptied
         self._remembering: set[type] = first._remembering if first else set()
         """The kinds of module whose ``forward`` changes a variable. Of any other the walk enters only one."""
-        self._read_first: set[Variable] = set()
         self._running = {(each.f_code.co_filename, each.f_lineno) for each in script_frames(with_trainer=True)}
         """The lines that ask for the batch."""
-        self._scope: Scope = variables.of_running(frame)
-        self._calls = [_Call(frame.f_code.co_filename, frozenset(), [])]
-        self._lines_left = _MOST_LINES
-        self._values: dict[Variable, Traced] = {}
-        self._around: Sources = frozenset()
-        """Of the tests of the blocks that the walk is in."""
-        self._passed: Sources = frozenset()
-        """Of those under which the script would have left before this line."""
-        self._line, self._changes = "", 0
-        self._has_saved = self._has_stepped = self._is_in_forward = False
-        self._names_of_first = _names_of_first(tree_of(frame.f_code.co_filename))
+        self._own_modules = [each for each in self._modules(self._model) if is_of_script(type(each.known))]
+        self._has_saved = self._is_after_loop = False
 
-    @property
-    def _conditions(self) -> Sources:
-        return self._around | self._passed
+    def emptied_before(self) -> Iterator[str]:
+        """Yield the names of the paths that the frame has opened with "w" on its way to the loop."""
+        for path in emptied_paths(lines_around(self._frame, self._loop)[0]):
+            yield from self._names_of_path(path)
 
-    @property
-    def _is_in_library(self) -> bool:
-        return len(self._calls) > 1 and is_installed(self._calls[-1].file)
-
-    def read_by(self, lines: Sequence[ast.stmt]) -> set[Variable]:
-        """Return the variables whose present values those lines of the frame read."""
-        self._run(lines)
-        return self._read_first
+    def note_lines_after(self, loop: Round) -> None:
+        """Add what the frame does with the variables once the loop has ended."""
+        self._is_after_loop, self._read_first = True, set()
+        self._run(lines_around(self._frame, self._loop)[1])
+        loop.read_after |= self._read_first
+        loop.written |= self._round.written
 
     def round(self, evaluate: Callable[[], object] | None) -> Round:
         if isinstance(loop := self._loop, ast.For):
             self._assign(loop.target, Traced(frozenset([Origin.MEASURE])))
+            self._assign_further_data(loop.target, loop.iter)
             targets, at = getattr(loop.target, "elts", ()), self._place_of_count(loop.iter)
-            for target, values in zip(targets, self._zipped(loop.iter), strict=False):
-                if not self._has_batches(values):
-                    drawn = NextElement(ast.unparse(values), self._name_line(values))
-                    self._assign(target, Traced(frozenset([Origin.MEASURE, drawn])))
             if at is not None and at < len(targets):
                 self._round.enumerated = count = Variable(ast.unparse(targets[at]))
                 self._assign(targets[at], Traced(frozenset([count]), variable=count))
@@ -158,7 +141,7 @@ class _Walk:
         self._round.changes.clear()
         self._run(loop.body)
         self._values, self._around, self._passed = {}, frozenset([Origin.FIRST]), frozenset()
-        self._lines_left = _MOST_LINES
+        self._lines_left = MOST_LINES
         self._enter(Traced(known=evaluate), [], {})
         return self._round
 
@@ -175,304 +158,23 @@ class _Walk:
         known = self._value(values).known
         return 0 if enumerate in (type(known), type(attributes_of(known).get("iterable"))) else None
 
-    def _zipped(self, values: ast.expr) -> Sequence[ast.expr]:
-        """Return what the loop goes through side by side, if that is the run's batches and more."""
-        match values:
-            case ast.Call(ast.Name("zip"), parts):
-                return parts if any(map(self._has_batches, parts)) else ()
-            case ast.Call(function, [inner, *_]) if name_of(function) != "enumerate":
-                return self._zipped(inner)
-        return ()
+    def _assign_further_data(self, target: ast.expr, values: ast.expr) -> None:
+        """Mark what the loop takes from other data than the run's batches."""
+        match target, values:
+            case ast.Tuple([_, inner]), ast.Call(ast.Name("enumerate"), [data, *_]):
+                self._assign_further_data(inner, data)
+            case _, ast.Call(ast.Name("zip"), parts) if any(map(self._has_batches, parts)):
+                for own, data in zip(getattr(target, "elts", [target] * len(parts)), parts, strict=False):
+                    if not (self._has_batches(data) or name_of(getattr(data, "func", data)) == "repeat"):
+                        element = NextElement(ast.unparse(data), self._name_line(data))
+                        self._assign(own, Traced(frozenset([Origin.MEASURE, element])))
+            case _, ast.Call(_, [data, *_]):
+                self._assign_further_data(target, data)
 
     def _has_batches(self, values: ast.expr) -> bool:
         known = [self._value(each).known for each in ast.walk(values) if isinstance(each, ast.Name | ast.Attribute)]
         known += [attributes_of(each).get("iterable") for each in known]
         return any(map(_is_running, known)) or "batches" in map(name_of, ast.walk(values))
-
-    def _name_line(self, node: ast.stmt | ast.expr) -> str:
-        return f"{os.path.basename(self._calls[-1].file)}, line {node.lineno}"
-
-    # -- statements
-
-    def _run(self, block: Sequence[ast.stmt]) -> bool:
-        """Return whether the line after it is reached."""
-        for line in block:
-            self._lines_left -= 1
-            self._line = self._line if self._is_in_library else self._name_line(line)
-            match line:
-                case ast.Assign(targets, value):
-                    self._assign_all(targets, value)
-                case ast.AnnAssign(target, value=ast.expr() as value):
-                    self._assign_all([target], value)
-                case ast.AugAssign(target, _, value):
-                    self._assign(target, Traced(self._sources([target, value])), is_arithmetic=True)
-                case ast.If(test, body, orelse):
-                    if not self._branch(test, body, orelse):
-                        return False
-                case ast.While(test, body):
-                    self._branch(test, [ast.copy_location(ast.For(ast.Tuple([]), test, body, []), line)], [])
-                case ast.For(target, values, body):
-                    self._inner_loop(target, self._value(values), body)
-                case ast.With(items, body):
-                    for item in items:
-                        self._assign_all([item.optional_vars] if item.optional_vars else [], item.context_expr)
-                    if not self._run(body):
-                        return False
-                case ast.Try(body, _, orelse, final):
-                    self._run([*body, *orelse, *final])
-                case ast.Match(subject, cases):
-                    for each in cases:
-                        self._branch(subject, each.body, [])
-                case ast.Return(value):
-                    result, call = self._value(value), self._calls[-1]
-                    call.results.append(result._replace(sources=result.sources | (self._conditions - call.conditions)))
-                    return False
-                case ast.Continue() | ast.Break() | ast.Raise():
-                    return False
-                case ast.Expr(value):
-                    self._value(value)
-        return True
-
-    def _branch(self, test: ast.expr, body: Sequence[ast.stmt], orelse: Sequence[ast.stmt]) -> bool:
-        if (result := self._settled(test)) is not None:
-            return self._run(body if result else orelse)
-        sources = _as_tested(self._test(test))
-        before, outer, ends = self._values, self._around, []
-        for block in (body, orelse):
-            self._values, self._around = dict(before), outer | sources
-            if self._run(block):
-                ends.append(self._values)
-            elif not isinstance(block[-1], ast.Raise | ast.Break):
-                self._passed |= self._around
-        self._values, self._around = before, outer
-        for variable in {each for end in ends for each, value in end.items() if before.get(each) is not value}:
-            values = [end.get(variable) or self._first_value(variable) for end in ends]
-            merged = any_of(values)
-            tests = without_set_up(sources, variable, merged.sources) if variable in merged.sources else sources
-            before[variable] = merged._replace(sources=merged.sources | tests) if len(ends) > 1 else merged
-        return bool(ends)
-
-    def _inner_loop(self, target: ast.expr, values: Traced, body: Sequence[ast.stmt]) -> None:
-        passed = self._passed
-        for each in self._any_elements(values):
-            self._assign(target, each)
-            self._run(body)
-        self._passed = passed
-
-    def _assign_all(self, targets: Iterable[ast.expr], node: ast.expr) -> Traced:
-        value = self._value(node)
-        is_arithmetic = any(isinstance(n, ast.BinOp) or name_of(n).startswith(("min", "max")) for n in ast.walk(node))
-        for target in targets:
-            self._assign(target, value, is_arithmetic=is_arithmetic)
-        return value
-
-    def _assign(self, target: ast.expr, value: Traced, *, is_arithmetic: bool = False) -> None:
-        match target:
-            case ast.Name(name):
-                if is_arithmetic and (old := self._read(self._scope(name))).is_part and old.sources <= value.sources:
-                    self._affect("the state", value.sources, lasts=True)
-                self._change(self._scope(name), value, is_arithmetic)
-            case ast.Tuple(targets) | ast.List(targets):
-                for at, each in enumerate(targets):
-                    entry = value.entries.get(at) or Traced(value.sources, is_part=value.is_part)
-                    self._assign(each, entry, is_arithmetic=is_arithmetic)
-            case ast.Attribute(whole, "data"):
-                self._assign(ast.Subscript(whole, ast.Slice()), value, is_arithmetic=is_arithmetic)
-            case ast.Attribute(whole) | ast.Subscript(whole):
-                variable = self._member(owner := self._value(whole), target)
-                if owner.is_part and isinstance(target, ast.Subscript) and name_of(whole) != "state":
-                    self._affect("the optimizer or the weights", value.sources, lasts=is_arithmetic)
-                elif owner.is_part and Origin.FIRST not in self._conditions and not (variable and self._is_in_forward):
-                    # Without the conditions, since a script sets and resets many for an evaluation.
-                    self._round.configuring |= self._conditions
-                    stays = {variable} if variable and Origin.MOMENT in self._conditions else set()
-                    self._round.effects.append(Effect("the model", value.sources | stays, frozenset()))
-                if variable:
-                    self._change(variable, value, is_arithmetic)
-                else:
-                    sources = value.sources | self._sources([getattr(target, "slice", None)])
-                    is_added = is_arithmetic and owner.variable in value.sources
-                    self._change_in_place(whole, owner, owner.sources | sources, is_added)
-
-    def _change(self, variable: Variable, value: Traced, is_arithmetic: bool) -> None:
-        self._values[variable] = value._replace(variable=value.variable or variable)
-        if variable.write:
-            self._changes += 1
-            change = Assignment(value.sources, self._conditions, is_arithmetic, self._line, self._is_in_library)
-            self._round.changes.setdefault(variable, []).append(change)
-
-    def _change_in_place(self, node: ast.expr, old: Traced, sources: Sources, is_arithmetic: bool) -> None:
-        if old.is_part:
-            return
-        whole = _container_of(node) if old.known is MISSING else None
-        if whole and issubclass(type((container := self._value(whole)).known), dict | list):
-            self._change_in_place(whole, container, sources | container.sources, is_arithmetic)
-        elif old.variable:
-            self._change(old.variable, old._replace(sources=sources), is_arithmetic)
-        elif isinstance(node, ast.Name):
-            self._values[self._scope(node.id)] = Traced(sources)
-
-    def _affect(self, what: str, sources: Sources, *, lasts: bool) -> None:
-        # What one replica does to its model, as to draw samples, is no part of the training.
-        if Origin.FIRST not in self._conditions:
-            self._round.effects.append(
-                Effect(what, sources | self._conditions, self._conditions if lasts else frozenset())
-            )
-
-    # -- expressions
-
-    def _value(self, node: ast.AST | None) -> Traced:
-        match node:
-            case None | ast.Lambda():
-                return Traced()
-            case ast.Constant(str(text)):
-                return Traced(known=text)
-            case ast.Name(name):
-                return self._read(self._scope(name))
-            case ast.Attribute(_, "is_first"):
-                asked = Asked(self._calls[-1].file, node.end_lineno or 0, self._conditions, not self._has_stepped)
-                return Traced(frozenset([Origin.FIRST, asked]))
-            case ast.Attribute(run, "step_number" | "epoch") if is_own_module(type(self._value(run).known).__module__):
-                return Traced(frozenset([Origin.STEP]))
-            case ast.Attribute(whole, "data") if issubclass(type((tensor := self._value(whole)).known), torch.Tensor):
-                return tensor
-            case ast.Attribute(whole, name) if name in _OF_LAYOUT:
-                return Traced(self._part_of(self._value(whole), node).sources - {Origin.MEASURE})
-            case ast.Compare():
-                return Traced(self._comparison(node))
-            case ast.UnaryOp(ast.Not(), part):
-                return Traced(self._test(part))
-            case ast.Attribute(whole) | ast.Subscript(whole):
-                return self._part_of(self._value(whole), node)
-            case ast.NamedExpr(target, value):
-                return self._assign_all([target], value)
-            case ast.Call():
-                return self._call(node)
-            case ast.IfExp(test, first, second):
-                either = any_of([self._value(first), self._value(second)])
-                return either._replace(sources=either.sources | self._test(test))
-            case ast.Tuple(values) | ast.List(values):
-                return holding(dict(enumerate(map(self._value, values))))
-            case ast.Dict(keys, values):
-                pairs = zip(keys, values, strict=True)
-                return holding({getattr(key, "value", object()): self._value(value) for key, value in pairs})
-            case ast.ListComp() | ast.SetComp() | ast.DictComp() | ast.GeneratorExp():
-                return self._comprehension(node, node.generators)
-        sources = self._sources(ast.iter_child_nodes(node))
-        if isinstance(getattr(node, "op", None), ast.Div):
-            self._round.together.append(sources)
-        return Traced(sources)
-
-    def _sources(self, nodes: Iterable[ast.AST | None]) -> Sources:
-        return sources_of(map(self._value, nodes))
-
-    def _comprehension(self, node: ast.AST, loops: Sequence[ast.comprehension]) -> Traced:
-        outer = self._scope
-        own = {name_of(each): Variable("") for loop in loops for each in ast.walk(loop.target)}
-        self._scope = lambda name: own.get(name) or outer(name)
-        for loop in loops[:-1]:
-            self._inner_loop(loop.target, self._value(loop.iter), [])
-        sources, parts = frozenset[Any](), [each for each in ast.iter_child_nodes(node) if isinstance(each, ast.expr)]
-        for element in self._any_elements(self._value(loops[-1].iter)):
-            self._assign(loops[-1].target, element)
-            sources |= self._sources(parts)
-        self._scope = outer
-        return Traced(sources)
-
-    def _comparison(self, node: ast.Compare) -> Sources:
-        match node.comparators:
-            case [ast.Constant(0 | 1 | None)]:
-                sources = self._test(node.left)
-            case [keys] if isinstance(node.ops[0], ast.In | ast.NotIn):
-                sources = self._value(node.left).sources | self._test(keys)
-            case _:
-                sources = self._sources([node.left, *node.comparators])
-        is_moment = Origin.STEP in sources and isinstance(node.ops[0], ast.Eq | ast.In)
-        return sources | {Origin.MOMENT} if is_moment else sources
-
-    def _test(self, test: ast.expr) -> Sources:
-        match test:
-            case _ if self._settled(test) is not None:
-                return frozenset()
-            case ast.BoolOp(_, parts):
-                outer, sources = self._around, frozenset[Any]()
-                for part in parts:
-                    sources |= self._test(part)
-                    self._around = outer | _as_tested(sources)
-                self._around = outer
-                return sources
-        value = self._value(test)
-        if value.variable in value.sources and _is_at_beginning(value.variable.read()):
-            return value.sources - {value.variable} | {Tested(value.variable, is_for_beginning=True)}
-        return value.sources
-
-    def _settled(self, test: ast.expr) -> bool | None:
-        """Return its result, if the script's settings decide that."""
-        match test:
-            case ast.BoolOp(operator, parts):
-                results, deciding = set(map(self._settled, parts)), isinstance(operator, ast.Or)
-                return deciding if deciding in results else None if None in results else not deciding
-            case ast.UnaryOp(ast.Not(), part):
-                return None if (result := self._settled(part)) is None else not result
-            case ast.Name() | ast.Attribute() if self._changing is not None:
-                value = self._value(test)
-                if type(value.known) is bool and not any(each in self._changing for each in value.sources):
-                    return value.known
-        return None
-
-    def _read(self, variable: Variable) -> Traced:
-        return self._values.get(variable) or self._first_value(variable)
-
-    def _first_value(self, variable: Variable) -> Traced:
-        self._read_first.update(() if self._is_in_library else [variable])
-        known = variable.read()
-        if type(known) is bool and variable.path.rpartition(".")[2] in self._names_of_first:
-            return Traced(frozenset([Origin.FIRST, Origin.OLD_FIRST]))
-        return Traced(frozenset([variable]), known, variable, id(known) in self._parts)
-
-    def _member(self, owner: Traced, node: ast.AST) -> Variable | None:
-        path, kind = owner.variable.path if owner.variable else "self", type(owner.known)
-        match node:
-            case ast.Attribute(_, name) if owner.known is not MISSING and not is_own_module(kind.__module__):
-                return self._variables.attribute(owner.known, name, path)
-            case ast.Subscript(_, ast.Constant(key)) if issubclass(kind, dict):
-                return self._variables.entry(owner.known, key, path)
-        return None
-
-    def _any_elements(self, whole: Traced) -> list[Traced]:
-        elements = self._elements(whole) if self._lines_left > 0 else []
-        return elements or [Traced(whole.sources, is_part=whole.is_part)]
-
-    def _elements(self, whole: Traced) -> list[Traced]:
-        """Return those of a short list of objects."""
-        if type(whole.known) not in (list, tuple) or whole.variable is None or len(whole.known) > _MOST_ELEMENTS:
-            return [each for at, each in whole.entries.items() if type(at) is int][:_MOST_ELEMENTS]
-        if not all(type(each) is dict or type(each).__dictoffset__ for each in whole.known):
-            return []
-        return [
-            Traced(whole.sources, each, Variable(f"{whole.variable.path}[{at}]"), id(each) in self._parts)
-            for at, each in enumerate(whole.known)
-        ]
-
-    def _part_of(self, owner: Traced, node: ast.AST) -> Traced:
-        index = getattr(node, "slice", None)
-        if isinstance(index, ast.Constant):
-            entries = owner.entries or dict(enumerate(self._elements(owner)))
-            if index.value in entries:
-                return entries[index.value]
-        if (variable := self._member(owner, node)) is None:
-            sources = owner.sources | self._sources([index])
-            if index is not None:
-                self._round.together.append(sources)
-            return Traced(sources, is_part=owner.is_part)
-        value = self._read(variable)
-        if type(value.known) is property:
-            getter = Traced(known=TracedMethod(value.known.fget, owner))
-            return self._enter(getter, [], {}) or Traced(owner.sources | self._remembered_by(getter, [], {}))
-        is_number = issubclass(type(value.known), int | float)
-        return value._replace(
-            sources=value.sources | owner.sources, is_part=value.is_part or (owner.is_part and not is_number)
-        )
 
     # -- calls
 
@@ -486,6 +188,8 @@ class _Walk:
             return result
         values = [receiver or function, *given, *named.values()]
         sources = sources_of(values)
+        if type(function.known) is MethodType and is_own_module(type(function.known.__self__).__module__):
+            name, values[0] = function.known.__name__, Traced(known=function.known.__self__)
         if name == "backward" or (name == "step" and is_own_module(type(values[0].known).__module__)):
             weight = [each for key, each in named.items() if key in ("loss", "weight", "gradient")]
             self._affect("the loss", sources_of([values[0], *given, *weight]), lasts=False)
@@ -494,11 +198,13 @@ class _Walk:
         self._note_save(call.func, function, values)
         self._note_files(call, values)
         sources |= self._drawn_by(call, values) | self._remembered_by(function, given, named)
+        if receiver and receiver.is_part:
+            self._enter_for_modules(receiver, name, given, named)
         if name in _OF_CONTAINERS:
             for whole, each in zip([getattr(call.func, "value", call.func), *call.args[:1]], values, strict=False):
                 if issubclass(type(each.known), list | deque):
                     self._change_in_place(whole, each, sources, is_arithmetic=True)
-        elif receiver is not None and isinstance(call.func, ast.Attribute):
+        elif receiver and type(receiver.known) is not ModuleType and isinstance(call.func, ast.Attribute):
             self._note_method(call.func, receiver, named, sources)
         if (function.known.__name__ if type(function.known) is BuiltinFunctionType else name) in _CLOCKS:
             sources |= {Origin.CLOCK}
@@ -506,7 +212,7 @@ class _Walk:
             sources |= {Origin.MEASURE}
         if name in _CONFIGURING or name.startswith(("register_", "set_", "enable_", "disable_")):
             self._round.configuring |= self._conditions
-        if name in _OF_LAYOUT:
+        if name in OF_LAYOUT:
             sources -= {Origin.MEASURE}
         if "state_dict" in name:
             sources |= {Origin.WEIGHTS}
@@ -515,25 +221,10 @@ class _Walk:
         )
         return Traced(sources, is_part=is_view)
 
-    def _callee(self, node: ast.expr) -> tuple[Traced, Traced | None]:
-        """Return the function, and the object on which it is called."""
-        match node:
-            case ast.Call(ast.Name("getattr"), [whole, key, *_]) if type(text := self._value(key).known) is str:
-                return self._callee(ast.Attribute(whole, text))
-            case ast.Attribute(ast.Call(ast.Name("super")), name) if self._calls[-1].arguments:
-                receiver = self._calls[-1].arguments[0]
-                kinds = type(receiver.known).__mro__
-                own = self._read(self._scope("__class__")).known
-                later = kinds[kinds.index(own) + 1 :] if own in kinds else ()
-                return method_of(receiver, name, later) or Traced(), receiver
-            case ast.Attribute(whole, name):
-                function = self._part_of(receiver := self._value(whole), node)
-                method = method_of(receiver, name, type(receiver.known).__mro__)
-                return method if method and method.known.function is function.known else function, receiver
-        return self._value(node), None
-
     def _note_method(self, method: ast.Attribute, of: Traced, named: Mapping[str, Traced], sources: Sources) -> None:
-        if method.attr == "update" and issubclass(type(of.known), dict):
+        if method.attr in ("add", "update") and issubclass(type(of.known), set | Counter):
+            self._change_in_place(method.value, of, sources, is_arithmetic=True)
+        elif method.attr == "update" and issubclass(type(of.known), dict):
             for key, value in named.items():
                 if variable := self._member(of, ast.Subscript(method.value, ast.Constant(key))):
                     self._change(variable, value, is_arithmetic=False)
@@ -560,13 +251,23 @@ class _Walk:
     def _note_files(self, call: ast.Call, values: Sequence[Traced]) -> None:
         if self._is_in_library:
             return
-        if name_of(call.func).startswith(_REPORTING):
-            self._round.reported.update(whole_variables(values[1:]))
-        names = [emptied_file(each.known) for each in values]
-        if name_of(call.func) == "open":
-            path = values[isinstance(call.func, ast.Name) and len(values) > 1].known
-            names.append(emptied_path(call, path, tree_of(self._calls[-1].file), self._loop))
+        if name_of(call.func).startswith(_WRITING):
+            # In the loop a mean of the last entries, say, is only a line of a log.
+            used = (each for each in sources_of(values) if isinstance(each, Variable))
+            self._round.written.update(used if self._is_after_loop else whole_variables(values[1:]))
+        files = [file for each in values if (file := file_of(each.known))]
+        self._round.files.update(files)
+        names = list(map(emptied_name, files))
+        if (path := opened_path(call, "a")) and any(each in self._emptied for each in self._names_of_path(path)):
+            names.append(ast.unparse(path))
         self._round.emptied += [f"{each} ({self._line})" for each in names if each]
+
+    def _names_of_path(self, path: ast.expr) -> list[str]:
+        """Return its value if that is known, and its source within the frame; none for a process's own file."""
+        known, source = self._value(path).known, ast.unparse(path)
+        names = [os.path.abspath(known)] if type(known) is str or issubclass(type(known), PurePath) else []
+        names += [f"{id(self._frame)} {source}"] if len(self._calls) == 1 else []
+        return [] if "getpid" in source or any(map(is_of_process, names[:1] if known is not MISSING else ())) else names
 
     def _drawn_by(self, call: ast.Call, values: Sequence[Traced]) -> Sources:
         """Note the generators of random numbers that it advances. Return the mark of any other iterator."""
@@ -587,7 +288,6 @@ class _Walk:
         return frozenset()
 
     def _remembered_by(self, function: Traced, given: Sequence[Traced], named: Mapping[str, Traced]) -> Sources:
-        """Return what else the call of a module or of a library's method depends on."""
         if issubclass(type(function.known), torch.nn.Module):
             return self._forward(function, sources_of([*given, *named.values()]))
         # A long call must not hide the next, as of a trainer's callbacks.
@@ -597,66 +297,42 @@ class _Walk:
         self._lines_left = lines_left if is_outer else self._lines_left
         return without_origins(result)
 
+    def _enter_for_modules(
+        self, receiver: Traced, name: str, given: Sequence[Traced], named: Mapping[str, Traced]
+    ) -> None:
+        """Walk what the script calls on modules that the source does not tell apart."""
+        if name == "apply" and given:
+            self._enter(given[0], [Traced(is_part=True)], {})
+        elif receiver.known is MISSING and not self._is_in_forward:
+            # Within those no further call is tried on all modules.
+            modules, self._own_modules, lines_left = self._own_modules, [], self._lines_left
+            for module in modules:
+                self._lines_left = _MOST_INNER_LINES
+                self._enter(method_of(module, name, type(module.known).__mro__) or Traced(), given, named)
+            self._own_modules, self._lines_left = modules, lines_left
+
     def _forward(self, model: Traced, sources: Sources) -> Sources:
         """Walk that of each module by itself, as containers and wrappers hide which calls which."""
         if self._is_in_forward:
             return frozenset()
         found, lines_left, self._is_in_forward = frozenset[Any](), self._lines_left, True
         argument, seen = Traced(sources | {Origin.MEASURE, Origin.INPUT}), set()
-        for at, module in modules_of(model.known):
-            path = (model.variable.path if model.variable else "model") + at
-            own, kind = Traced(known=module, variable=Variable(path), is_part=id(module) in self._parts), type(module)
+        modules = self._modules(model.known, model.variable.path if model.variable else "model")
+        # The walk does not enter torch's modules, which read settings such as that of a dropout.
+        ids = {id(each.known) for each in modules}
+        found |= as_tested(sources_of(self._read(each) for each in self._changing or () if id(each.owner) in ids))
+        for own in modules:
+            module, kind = own.known, type(own.known)
             for hook in (*module._forward_pre_hooks.values(), *module._forward_hooks.values()):
                 self._lines_left = _MOST_INNER_LINES
                 found |= without_origins(self._enter(Traced(known=hook), [own, argument, argument], {}))
             if (kind in self._remembering or kind not in seen) and (forward := method_of(own, "forward", kind.__mro__)):
                 changes, self._lines_left = self._changes, _MOST_INNER_LINES
-                found |= without_origins(self._enter(forward, [argument] * _MOST_ELEMENTS, {}, of_library=True))
+                found |= without_origins(self._enter(forward, [argument] * MOST_ELEMENTS, {}, of_library=True))
                 self._remembering |= {kind} if self._changes > changes else set()
             seen.add(kind)
         self._lines_left, self._is_in_forward = lines_left, False
         return found
-
-    def _enter(
-        self, function: Traced, given: Sequence[Traced], named: Mapping[str, Traced], *, of_library: bool = False
-    ) -> Traced | None:
-        """Walk a function of the script's own, or also a method ``of_library``. Return its result; None for others."""
-        known = (method_of(function, "__call__", type(function.known).__mro__) or function).known
-        is_method = type(known) in (TracedMethod, MethodType)
-        if type(known) is TracedMethod:
-            given, known = [known.receiver, *given], known.function
-        elif type(known) is MethodType:
-            known, given = known.__func__, [Traced(known=function.known.__self__), *given]
-        elif type(known) is staticmethod:
-            known = known.__func__
-        if len(self._calls) > _DEPTH or self._lines_left <= 0 or (found := with_source(known)) is None:
-            return None
-        if is_installed(found[0].__code__.co_filename) and not (of_library and is_method):
-            return None
-        (known, source), outer = found, (self._scope, self._passed, self._line)
-        self._calls.append(_Call(known.__code__.co_filename, self._conditions, [], given))
-        self._scope, names = self._variables.of_call(known), source.args
-        bound = dict(zip((each.arg for each in names.posonlyargs + names.args), given, strict=False)) | dict(named)
-        rest = Traced(sources_of([*given[len(names.posonlyargs + names.args) :], *named.values()]))
-        bound |= {each.arg: rest._replace(entries=named) for each in (names.vararg, names.kwarg) if each}
-        own = {each.arg for each in ast.walk(names) if isinstance(each, ast.arg)}
-        before, self._values = self._values, dict(self._values)
-        self._values |= {self._scope(name): value for name, value in bound.items() if name in own}
-        self._run(source.body)
-        self._scope, self._passed, self._line = outer
-        self._values = {each: value for each, value in self._values.items() if each.write or each in before}
-        return any_of(self._calls.pop().results or [Traced()])
-
-
-def _as_tested(sources: Sources) -> Sources:
-    return frozenset(Tested(each) if isinstance(each, Variable) else each for each in sources)
-
-
-def _container_of(node: ast.expr) -> ast.expr | None:
-    match node:
-        case ast.Subscript(whole) | ast.Call(ast.Attribute(whole, "setdefault")):
-            return whole
-    return None
 
 
 def _is_running(value: Any) -> bool:
@@ -664,27 +340,5 @@ def _is_running(value: Any) -> bool:
     return type(value) is GeneratorType and value.gi_running
 
 
-def _lines_after(frame: FrameType, loop: ast.AST) -> list[ast.stmt]:
-    """Return those of its function that follow the loop, or the line that has led there."""
-    line, later = line_of(frame), list[ast.stmt]()
-    nodes = line.nodes[line.nodes.index(line.scope) : line.nodes.index(loop) + 1 if loop in line.nodes else None]
-    for outer, inner in reversed(list(pairwise(nodes))):
-        for block in (getattr(outer, field, []) for field in ("body", "orelse")):
-            later += block[block.index(inner) + 1 :] if inner in block else []
-        later += getattr(outer, "finalbody", [])
-    return later
-
-
 def _may_be_model(value: Any) -> bool:
     return value is MISSING or issubclass(type(value), torch.nn.Module)
-
-
-def _names_of_first(tree: ast.Module) -> set[str]:
-    """Return those that a script gives to ``run.is_first``."""
-    assignments = (node for node in ast.walk(tree) if isinstance(node, ast.Assign))
-    return {name_of(each) for node in assignments if name_of(node.value) == "is_first" for each in node.targets}
-
-
-def _is_at_beginning(value: Any) -> bool:
-    """Unlike the value of a count that runs down to 0."""
-    return value is None or value is MISSING or type(value) is dict or (type(value) in (bool, int) and value <= 1)

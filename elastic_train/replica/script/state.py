@@ -237,14 +237,14 @@ class ScriptState:
         if len(keys) < len(self._entries):
             encoder.problems.append("a key of the state is no string: give each entry a name")
         problems = len(encoder.problems)
+        encoder.takes_histories = True
         for path, value in self._remembered.values().items():
-            encoder.inlines = path in self._remembered.histories
             content[_REMEMBERED + path] = encoder.encode(value, _REMEMBERED + path)
-            encoder.inlines = False
             if encoder.problems[problems:]:
                 del content[_REMEMBERED + path]
                 encoder.problems[problems:] = filter(None, [self._remembered.why_not_carried(path)])
                 problems = len(encoder.problems)
+        encoder.takes_histories = False
         if self._copies is not None:
             objects = self._copies.objects
             for name in dict.fromkeys(self._copies.travelling() if copies is None else copies):

@@ -15,6 +15,7 @@ import dataclasses
 import weakref
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
+from datetime import date, datetime
 from pathlib import PosixPath
 from types import SimpleNamespace
 from typing import Any, cast
@@ -39,6 +40,7 @@ _MAPPINGS = {kind.__name__: kind for kind in (dict, OrderedDict, Counter, defaul
 _FILLED: Mapping[str, Any] = {kind.__name__: kind for kind in (list, set, deque, bytearray)}
 _IMMUTABLE: Mapping[str, Any] = {kind.__name__: kind for kind in (tuple, frozenset, bytes, torch.Size)}
 _FROM_TEXT: Mapping[str, Any] = {kind.__name__: kind for kind in (complex, PosixPath, torch.device)}
+_TIMES: Mapping[str, Any] = {kind.__name__: kind for kind in (date, datetime)}
 _FACTORIES = {kind.__name__: kind for kind in (int, float, str, list, set, dict, deque, Counter)}
 _NO_UNPICKLING = (
     "which a restarted replica cannot get, as nothing is unpickled: keep only tensors, arrays, numbers and strings, in "
@@ -80,8 +82,9 @@ class ValueEncoder:
         self._seen: dict[object, tuple[str, Any]] = {}
         """The first path of each value. The value is kept, so that no other gets its address."""
         self._is_in_object = False
-        self.inlines = False
-        """Whether small tensors and arrays go into the JSON. One for each step would outlast a joiner's timeouts."""
+        self.takes_histories = False
+        """Whether new dataclasses are carried, and small tensors and arrays go into the JSON. One for each step would
+        outlast a joiner's timeouts."""
 
     def encode(self, value: Any, path: str) -> Any:
         if type(value) in _PLAIN:
@@ -127,10 +130,12 @@ class ValueEncoder:
                 self._require_own(value, path)
             return [kind if type(value) in (OrderedDict, Counter) else "dict", *self._pairs(value, path)]
         if isinstance(value, SimpleNamespace) or (dataclasses.is_dataclass(value) and not isinstance(value, type)):
+            if self.takes_histories and type(value) is not SimpleNamespace and path not in self._beginning.types:
+                return ["dataclass", type(value).__qualname__, *self._pairs(_attributes(value), path)]
             if type(value) is not SimpleNamespace:
                 self._require_own(value, path)
             return ["attributes", *self._pairs(_attributes(value), path)]
-        if type(value) in _FROM_TEXT.values():
+        if type(value) in _FROM_TEXT.values() or type(value) in _TIMES.values():
             return [kind, str(value)]
         if isinstance(value, tuple) and hasattr(value, "_fields") and type(value).__base__ is tuple:
             return ["namedtuple", _tuple_name(type(value)), *self._entries(value, path)]
@@ -164,7 +169,7 @@ class ValueEncoder:
 
     def _store(self, tensor: torch.Tensor, path: str) -> str:
         """Return where it is: its path, or its bytes."""
-        if self.inlines and type(tensor) is torch.Tensor and 0 < tensor.nbytes <= _MOST_INLINE_BYTES:
+        if self.takes_histories and type(tensor) is torch.Tensor and 0 < tensor.nbytes <= _MOST_INLINE_BYTES:
             return _INLINE + flat_copy(tensor).view(torch.uint8).numpy().tobytes().hex()
         self.tensors[path] = tensor
         return path
@@ -248,6 +253,10 @@ class ValueDecoder:
             if generator or has_state_dict(own):
                 self.load_object(state, own, path)
             return own
+        if kind in _TIMES:
+            return _TIMES[kind].fromisoformat(arguments[0])
+        if kind == "dataclass":
+            kind, own = "attributes", _new_dataclass(arguments.pop(0))
         if kind == "attributes":
             target = own if isinstance(own, SimpleNamespace) or dataclasses.is_dataclass(own) else SimpleNamespace()
             target = target if self._take(target) else copy.copy(target)
@@ -416,6 +425,17 @@ def _new_generator(device: torch.device, library: str, variant: str) -> Any:
     if library == "torch":
         return torch.Generator("cpu" if variant == "cpu" else device)
     return np.random.RandomState() if library == "legacy" else runtime.Random()
+
+
+def _new_dataclass(name: str) -> Any:
+    """Return an empty one without running its code; None if the script has no such class."""
+    kinds: list[type] = [object]
+    for kind in kinds:
+        if kind.__qualname__ == name and dataclasses.is_dataclass(kind):
+            return object.__new__(kind)
+        derived: list[type] = type.__subclasses__(kind)
+        kinds += [each for each in reversed(derived) if each.__base__ is kind]
+    return None
 
 
 def _attributes(value: Any) -> dict[str, Any]:

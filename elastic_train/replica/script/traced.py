@@ -1,4 +1,4 @@
-"""What ``round_walk`` has in place of each value of a script."""
+"""What ``statement_walk`` has in place of each value of a script."""
 
 from __future__ import annotations
 

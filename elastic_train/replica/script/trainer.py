@@ -34,7 +34,7 @@ from elastic_train.replica.rank_services import RankServices
 from elastic_train.replica.rank_setup import lift_collective_timeouts
 from elastic_train.replica.resource_use import ResourceMeter
 from elastic_train.replica.script.data import OwnData
-from elastic_train.replica.script.deputy import Deputy
+from elastic_train.replica.script.deputy import await_first
 from elastic_train.replica.script.loader import ScriptLoader
 from elastic_train.replica.script.state import ScriptState
 from elastic_train.replica.script.step import ScriptStep, run_evaluation
@@ -120,7 +120,6 @@ class ScriptTrainer:
         self._resources = ResourceMeter(incarnation.run_dir, SystemClock(), on_device)
         step_parts.on_step, step_parts.is_logged = self._write_metrics, self._is_logged
         self.loop = TrainingLoop(self, services)
-        self.deputy = Deputy(self.loop)
         self._log_joined()
 
     @property
@@ -132,6 +131,10 @@ class ScriptTrainer:
     def speaks(self) -> bool:
         """Whether what the script prints now belongs on the run's console."""
         return self.is_first or (self._is_evaluating and self.context.rank == 0)
+
+    def await_first(self, *, has_stepped: bool) -> None:
+        """As ``deputy.await_first``."""
+        await_first(self.loop, has_stepped=has_stepped)
 
     def samples_after(self, step: int) -> int:
         """Return the samples that all replicas have trained up to that step, if none fails before the next sync."""

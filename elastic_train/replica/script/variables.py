@@ -176,14 +176,14 @@ def _is_of_interest(value: Any) -> bool:
     if kind in (MethodType, bytes, bytearray):
         return True
     if issubclass(kind, type):
-        return _is_of_script(value)
+        return is_of_script(value)
     is_proxy = any("__class__" in vars(each) for each in kind.__mro__[:-1])
     has_content = _is_container(value) or kind is np.ndarray or bool(kind.__dictoffset__) or is_dataclass(kind)
     is_busy = str(kind.__module__).partition(".")[0] in _OF_THREADS
     return has_content and not (is_proxy or is_busy or issubclass(kind, ModuleType) or is_own_module(kind.__module__))
 
 
-def _is_of_script(kind: type) -> bool:
+def is_of_script(kind: type) -> bool:
     module = vars(kind).get("__module__")
     file = str(attributes_of(sys.modules.get(str(module))).get("__file__") or "")
     return module == "__main__" or (bool(file) and not (is_installed(file) or is_own_module(module)))
@@ -232,7 +232,7 @@ def _added(path: str, owner: Any) -> list[Found]:
         each
         for each in _attributes(path, owner)
         if each.attribute not in _OF_MODULES
-        and (each.attribute[0] != "_" or issubclass(type(each.value), _OF_COPIES) or _is_of_script(type(each.value)))
+        and (each.attribute[0] != "_" or issubclass(type(each.value), _OF_COPIES) or is_of_script(type(each.value)))
     ]
 
 

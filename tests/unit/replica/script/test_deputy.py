@@ -7,20 +7,15 @@ import pytest
 
 from elastic_train import runtime
 from elastic_train.diloco.gradients.engine import GradientEngine
-from elastic_train.replica.script.deputy import Deputy
+from elastic_train.replica.script.deputy import await_first
 
 STEP, HANG_S = 7, 90
 GONE, SILENT = "gone", "silent"
 
 
-def first_at(step, has_stepped, **flags):
-    """The status of a first replica whose script has run those lines."""
-    engine = Mock(GradientEngine, connections=SimpleNamespace(endpoint=SimpleNamespace()))
-    Deputy(SimpleNamespace(engine=engine)).mark(step, has_stepped=has_stepped)
-    return {"outer_step": step - 1, "left": False, "at_sync": False, "mark": engine.connections.endpoint.mark} | flags
-
-
-BEFORE, SAVING, DONE = first_at(STEP - 1, True), first_at(STEP, False), first_at(STEP, True)
+BEFORE = {"outer_step": STEP - 1, "summed_step": STEP - 1, "left": False, "at_sync": False}
+SAVING = BEFORE | {"summed_step": STEP}
+DONE = SAVING | {"outer_step": STEP}
 
 
 @pytest.fixture
@@ -30,20 +25,17 @@ def ask(monkeypatch):
     monkeypatch.setattr(runtime, "sleep", waits.append)
     monkeypatch.setattr(runtime, "monotonic", lambda: sum(waits))
 
-    def ask(answers, *, has_stepped=True, slot=2, grace_s=None):
+    def ask(answers, *, has_stepped=True, slot=2):
         def fetch_status(first):
             answer = answers[min(len(waits), len(answers) - 1)]
             peers.membership.peers = set() if answer == GONE else {first}
             return answer if isinstance(answer, dict) else None
 
         peers = SimpleNamespace(fetch_status=fetch_status, membership=SimpleNamespace())
-        connections = SimpleNamespace(peers=peers, config=SimpleNamespace(grace_s=grace_s))
         context = Mock(**{"incarnation.slot": slot, "config.recovery.hang_timeout_s": HANG_S})
-        engine = Mock(GradientEngine, connections=connections)
+        engine = Mock(GradientEngine, connections=SimpleNamespace(peers=peers), outer_step=STEP - 1 + has_stepped)
         loop = SimpleNamespace(engine=engine, context=context, participants=(0, 1, 2), is_first=False)
-        deputy = Deputy(loop)
-        for _ in range(2):
-            deputy.await_first(STEP, has_stepped=has_stepped)
+        await_first(loop, has_stepped=has_stepped)
         return loop.is_first, sum(waits)
 
     return ask
@@ -55,7 +47,7 @@ def ask(monkeypatch):
         pytest.param(DONE, False, id="has saved"),
         pytest.param(DONE | {"left": True}, False, id="has saved and left"),
         pytest.param(GONE, True, id="has died"),
-        pytest.param(SAVING | {"mark": 0, "outer_step": -1}, True, id="has restarted"),
+        pytest.param(SAVING | {"summed_step": 0, "outer_step": -1}, True, id="has restarted"),
         pytest.param(SAVING | {"left": True}, True, id="has left"),
         pytest.param(SAVING | {"at_sync": True}, True, id="has missed the commit"),
     ],
@@ -68,9 +60,8 @@ def test_it_waits_while_the_first_saves_or_is_silent(ask, last, takes_over):
 
 
 @pytest.mark.parametrize(("answer", "takes_over"), [(SAVING, False), (SILENT, True)])
-@pytest.mark.parametrize(("grace_s", "limit_s"), [(None, HANG_S / 2), (3, 3)])
-def test_it_waits_only_so_long_and_never_writes_beside_a_first_that_answers(ask, answer, takes_over, grace_s, limit_s):
-    assert ask([answer], grace_s=grace_s) == (takes_over, pytest.approx(limit_s, abs=0.1))
+def test_it_outwaits_the_watchdog_and_never_writes_beside_a_first_that_answers(ask, answer, takes_over):
+    assert ask([answer]) == (takes_over, pytest.approx(2 * HANG_S, abs=0.1))
 
 
 def test_before_the_step_a_first_that_asks_for_a_quorum_has_its_lines_yet_to_come(ask):

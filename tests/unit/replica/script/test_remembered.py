@@ -111,7 +111,14 @@ class Rotary(torch.nn.Module):
 rotary = Rotary()
 """
 LIBRARY = """
-import time
+import functools, time, torch
+class Sum(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.total, add = 0, self.add
+        self.add = functools.wraps(add)(lambda x: add(x))
+    def add(self, x): self.total += x
+    def get(self): return self.total
 class Controller:
     def __init__(self): self.updates, self._value, self.cache, self.began = 0, 1, None, time.time()
     @property
@@ -131,6 +138,8 @@ class Warmup:
         for group in self.optimizer.param_groups:
             group["lr"] = self.count / 9
 """
+SLOPES = "model.slopes = torch.nn.Sequential(torch.nn.LeakyReLU(1))\n"
+BY_SLOPES = "scale = -model.slopes(-torch.ones(()))"
 CONTROLLER = "import library\ncontroller = library.Controller()"
 
 
@@ -304,6 +313,43 @@ CARRIED = {
         "own.log.append(step)",
         after="report()",
     ),
+    "rows of a dataclass": lines(
+        "import datetime\nRow = dataclasses.make_dataclass('Row', ['step', 'day'], frozen=True)\nrows = []",
+        "rows.append(Row(step, datetime.datetime(2000, 1, step)))",
+        after="results.append(repr(rows))",
+    ),
+    "an array that is filled": lines("log = torch.zeros(13)", "log[step] = step", after="results.append(log.tolist())"),
+    "an array that grows": lines(
+        "import numpy as np\nlog = np.zeros(0)", "log = np.append(log, step)", after="results.append(log.tolist())"
+    ),
+    "a set and a counter": lines(
+        "seen, counts = set(), collections.Counter()",
+        "seen.add(step); counts.update([step % 2])",
+        after="results.append((seen, counts))",
+    ),
+    "a setting for the next step": lines(SLOPES, "model.slopes[0].negative_slope = step", top=BY_SLOPES),
+    "of each module": lines(
+        SLOPES,
+        "for each in model.modules():\n    if hasattr(each, 'inplace'): each.negative_slope *= 1.1",
+        top=BY_SLOPES,
+    ),
+    "by apply": lines(
+        SLOPES + "def set_slope(each): each.negative_slope = run.step_number", "model.apply(set_slope)", top=BY_SLOPES
+    ),
+    "by a method of each": lines(
+        ANNEALED.replace("self.training", "False").replace(
+            "gates =", "    def step(self): self.calls += 1\nmodel.gates ="
+        ),
+        "for each in model.gates[1:]: each.step()",
+        top="scale = model.gates(1)",
+    ),
+    "a setting of the loss": lines(
+        "judge = torch.nn.HuberLoss()", "judge.delta = 1 / step", top="scale = judge(torch.ones(1), torch.zeros(1))"
+    ),
+    "a count of a module in the state": lines(ANNEALED + "state['gates'] = gates", top="scale = gates(1)"),
+    "a library's metric": lines(
+        "import library\nsum_ = library.Sum()", "sum_.add(step)", after="results.append(sum_.get())"
+    ),
     "a total": lines("total = 0", "total += step", after="results.append(total)"),
     "the last measure": lines("last = None", "if step % 99 == 5: last = measure()", after="results.append(last)"),
 }
@@ -420,6 +466,21 @@ LEFT_ALONE = {
         "with open(path, 'a') as log: log.write('')",
     ),
     "a result's file": lines("file = open(out.parent / 'result', 'w')", after="file.close()"),
+    "uploads of the first": lines("uploads = []", "if run.is_first: uploads.append(slice(0))", after="use(uploads)"),
+    "lines that the first buffers": lines(
+        "buffer = []",
+        "if run.is_first:\n    buffer.append(step)\n    if step % 4 == 0: buffer.clear()",
+        after="torch.save(buffer, os.devnull)",
+    ),
+    "two files by one parameter": lines(
+        "def begin(path): path.write_text('')\n"
+        "def add(path): path.open('a').close()\n"
+        "path = out.parent / 'config'\nbegin(path); path.write_text('')",
+        "add(out.parent / 'log')",
+    ),
+    "a constant beside the batches": lines(
+        "import itertools", top="scale = two", header=f"_, two in zip({BATCHES}, itertools.repeat(2))"
+    ),
     "the first as the last test": lines(top="if run.step_number % 4 == 0 and run.is_first: save()"),
 }
 
@@ -491,7 +552,7 @@ REFUSED = {
     ),
     "further data": (lines(top="scale = x", header=f"_, x in zip({BATCHES}, [1] * 99)"), r"draws from `\[1\] \* 99`"),
     "a history of the first": (
-        lines("losses = []", "if run.is_first: losses.append(step)", after="use(losses)"),
+        lines("losses = []", "if run.is_first: losses.append(step)", after="torch.save(losses[1:], out / 'a')"),
         "reports `losses`, but adds to it on only one replica",
     ),
     "beside the weights": (
@@ -500,8 +561,24 @@ REFUSED = {
     ),
     "a history of enumerate": (lines("log = []", "log.append(i)", after="use(log)", header=ENUMERATED), "in `i` for"),
     "a history of objects": (
-        lines("log = []", "log.append(slice(step))", after="use(log)"),
+        lines("log = []", "log.append(slice(step))", after="torch.save(log, out / 'log')"),
         "needs the script's `log` .* for what it reports",
+    ),
+    "a table of pandas": (
+        lines("import pandas\nlog = pandas.DataFrame({'a': []})", "log.loc[step] = 1", after="log.to_csv(os.devnull)"),
+        "needs the script's `log` .* cannot get this DataFrame",
+    ),
+    "further data with a count": (
+        lines(top="scale = x", header=f"_, (__, x) in enumerate(zip({BATCHES}, [1] * 99))"),
+        "draws from",
+    ),
+    "a log that the first empties at a resume": (
+        lines(
+            "path = out / 'log'\nis_main = True\nif is_main: path.write_text('step')\n"
+            "def add(own): own.open('a').close()",
+            "add(path)",
+        ),
+        "adds to own ",
     ),
     "a switch that saves": (
         lines("last = -1", "if step // 4 != last: last = step // 4; model.train(last < 1); save(f'{last}')"),
@@ -632,6 +709,30 @@ def test_each_batch_of_a_step_gets_the_same_numbers_of_a_generator_as_each_rank_
     assert model.weight[0, 0].item() == pytest.approx(sum(torch.rand((), generator=generator) for _ in range(STEPS)))
 
 
+def test_a_generator_without_a_seed_keeps_its_own_numbers(result_of):
+    text = lines("import random\nrng = random.Random()\nfirst = copy.copy(rng)", top="scale = rng.random()")
+
+    after = f"[first.random() for _ in range({STEPS - RESTART})]; results += rng.random(), first.random()"
+    own, expected = result_of(text + after, restart=RESTART)[2]
+
+    assert own == expected
+
+
+def test_only_the_call_of_a_helper_that_decides_on_a_save_waits_for_the_first(run_as_launched, tmp_path):
+    before = "def is_main():\n    return results.append(run._loop._guards.remembered.asks_to_save()) or run.is_first"
+
+    results = run_as_launched(TOP + lines(before, "if step == 5 and is_main(): save()", top="is_main()"), out=tmp_path)
+
+    assert results["results"] == [False] * 5 + [True] + [False] * 7
+
+
+def test_a_log_has_each_row_before_the_next_step(run_as_launched, tmp_path):
+    before, body = "import csv\ntable = csv.writer(log := open(out / 'log', 'a'))", "table.writerow([step])"
+    text = lines(before, body, top="results[:] = (out / 'log').read_text().split()", after="log.close()")
+
+    assert run_as_launched(TOP + text, out=tmp_path)["results"] == list(map(str, range(1, STEPS)))
+
+
 def test_threads_in_a_list_stay_behind_and_a_history_beside_them_does_not(result_of):
     body = "threads.append(threading.Thread(target=use)); threads[-1].start(); log.append(step)"
     text = lines("import threading\nthreads, log = [], []", body, after="[t.join() for t in threads]; results += log")
@@ -645,11 +746,12 @@ def test_a_long_history_of_tensors_adds_no_tensors_to_the_state(run_as_launched)
     assert run_as_launched(TOP + lines("log = []", body, after="use(log)"))["results"] == ["json"]
 
 
-def test_an_evaluation_does_not_advance_a_count_in_a_forward(run_as_launched):
-    before = ANNEALED.replace("self.training", "True") + "def evaluate(): return gates(1)"
-    text = lines(before, "run._loop._evaluate_as_the_script(); results[:] = [gates[1].calls]", top="scale = gates(1)")
+def test_an_evaluation_adds_to_a_history_but_does_not_advance_a_count_in_a_forward(run_as_launched):
+    before = ANNEALED.replace("self.training", "True") + "log = []\ndef evaluate(): log.append(0); return gates(1)"
+    body = "log.append(step); run._loop._evaluate_as_the_script(); results[:] = gates[1].calls, len(log)"
+    text = lines(before, body, top="scale = gates(1)", after="use(log)")
 
-    assert run_as_launched(TOP + text.replace("steps=12", "steps=12, evaluate=evaluate"))["results"] == [STEPS]
+    assert run_as_launched(TOP + text.replace("steps=12", "steps=12, evaluate=evaluate"))["results"] == [12, 24]
 
 
 def test_a_count_at_the_beginning_of_each_step_is_neither_refused_nor_taken_back(run_as_launched):

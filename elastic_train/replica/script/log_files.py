@@ -1,0 +1,69 @@
+"""Finds the files that a script's loop adds to, and those of them that each of its starts would empty."""
+
+from __future__ import annotations
+
+import ast
+import csv
+import gc
+import io
+import os
+import re
+from collections.abc import Iterable, Iterator
+from typing import IO, Any
+
+from elastic_train.replica.script.running_source import having
+from elastic_train.replica.script.source_walk import name_of
+from elastic_train.replica.script.variables import attributes_of, script_frames
+
+_OF_FIRST = re.compile("is_first|rank|main|master")
+_CSV_WRITER = type(csv.writer(io.StringIO()))
+
+
+def file_of(value: Any) -> IO[Any] | None:
+    """Return the regular file that it is, or that it writes as CSV; None unless that is open for writing."""
+    value = attributes_of(value).get("writer") if type(value) is csv.DictWriter else value
+    if type(value) is _CSV_WRITER:
+        value = next((each.__self__ for each in gc.get_referents(value) if hasattr(each, "__self__")), None)
+    if type(value) not in (io.TextIOWrapper, io.BufferedWriter) or value.closed or not value.writable():
+        return None
+    file: IO[Any] = value
+    return file if isinstance(name := getattr(file, "name", None), str) and os.path.isfile(name) else None
+
+
+def emptied_name(file: IO[Any]) -> str:
+    """Return it if the file was opened with "w", and is the same for all processes."""
+    return os.path.basename(file.name) if "w" in getattr(file, "mode", "") and not is_of_process(file.name) else ""
+
+
+def is_of_process(path: str) -> bool:
+    """Return whether its name seems to be made of the pid, the time or random numbers."""
+    name, files = os.path.basename(path), [each.f_code.co_filename for each in script_frames()]
+    return bool(re.search(rf"\d{{3}}|\b{os.getpid()}\b", name)) and not having(name, files)
+
+
+def emptied_paths(lines: Iterable[ast.stmt]) -> Iterator[ast.expr]:
+    """Yield those that the lines open with "w" for certain, or whenever the run starts or is resumed."""
+    for line in lines:
+        match line:
+            case ast.If(ast.Name() | ast.Attribute() | ast.Compare() as test) if _OF_FIRST.search(ast.unparse(test)):
+                yield from emptied_paths(line.body)
+            case ast.With(items, body):
+                yield from emptied_paths([*(ast.Expr(each.context_expr) for each in items), *body])
+            case ast.Expr(value) | ast.Assign(_, value) if not isinstance(value, ast.IfExp):
+                calls = (each for each in ast.walk(value) if isinstance(each, ast.Call))
+                yield from filter(None, (opened_path(each, "w") for each in calls))
+
+
+def opened_path(call: ast.Call, mode: str) -> ast.expr | None:
+    """Return the one that it opens in this mode."""
+    match call.func:
+        case ast.Attribute(path, "write_text") if mode == "w":
+            return path
+        case ast.Attribute(path, "open"):
+            others = call.args
+        case function if name_of(function) == "open" and call.args:
+            path, *others = call.args
+        case _:
+            return None
+    modes = [*others[:1], *(each.value for each in call.keywords if each.arg == "mode")]
+    return path if any(isinstance(each, ast.Constant) and str(each.value).startswith(mode) for each in modes) else None
