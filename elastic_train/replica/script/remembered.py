@@ -243,7 +243,7 @@ class _Choice:
                     f"({self.line(variable)}), and the next would lack its beginning: let every replica add to it, and "
                     "only the first write it. Or append each entry to a file"
                 )
-            elif self._is_of_first(variable):
+            elif self._is_of_first(variable) and not is_generator(variable.read()):
                 yield (
                     f"the script needs `{variable.path}` for {what}, but changes it on only one replica "
                     f"({self.line(variable)}), and another may be next: let every replica measure and change it under "
@@ -277,9 +277,9 @@ class _Choice:
         return self._adds_up(variable) and not (tells_of_step or any(map(self._is_guard, tested)))
 
     def only_counts(self, variable: Variable) -> bool:
-        """Unlike a sum that is reset, or a mean of rewards."""
-        changes = self._loop.changes[variable]
-        return self._adds_up(variable) and all(variable in c.data and Origin.MEASURE not in c.data for c in changes)
+        """Unlike a sum that is reset, a mean of rewards, or the place in a queue of features."""
+        changes, of_batch = self._loop.changes[variable], {Origin.MEASURE, Origin.INPUT}
+        return self._adds_up(variable) and all(variable in each.data and not of_batch & each.data for each in changes)
 
     def _refusals_of_saves(self) -> Iterator[str]:
         for asked, conditions in self.asks_to_save():

@@ -132,7 +132,7 @@ class _Walk(StatementWalk):
     def round(self, evaluate: Callable[[], object] | None) -> Round:
         if isinstance(loop := self._loop, ast.For):
             self._assign(loop.target, Traced(frozenset([Origin.MEASURE])))
-            self._assign_further_data(loop.target, loop.iter)
+            self._assign_further_data(loop.target, loop.iter, lines_around(self._frame, loop)[0])
             targets, at = getattr(loop.target, "elts", ()), self._place_of_count(loop.iter)
             if at is not None and at < len(targets):
                 self._round.enumerated = count = Variable(ast.unparse(targets[at]))
@@ -158,18 +158,23 @@ class _Walk(StatementWalk):
         known = self._value(values).known
         return 0 if enumerate in (type(known), type(attributes_of(known).get("iterable"))) else None
 
-    def _assign_further_data(self, target: ast.expr, values: ast.expr) -> None:
-        """Mark what the loop takes from other data than the run's batches."""
+    def _assign_further_data(self, target: ast.expr, values: ast.expr, earlier: Sequence[ast.stmt]) -> None:
+        """Mark what the loop takes from other data than the run's batches. ``earlier`` lines may have joined them."""
         match target, values:
             case ast.Tuple([_, inner]), ast.Call(ast.Name("enumerate"), [data, *_]):
-                self._assign_further_data(inner, data)
+                self._assign_further_data(inner, data, earlier)
             case _, ast.Call(ast.Name("zip"), parts) if any(map(self._has_batches, parts)):
                 for own, data in zip(getattr(target, "elts", [target] * len(parts)), parts, strict=False):
                     if not (self._has_batches(data) or name_of(getattr(data, "func", data)) == "repeat"):
                         element = NextElement(ast.unparse(data), self._name_line(data))
                         self._assign(own, Traced(frozenset([Origin.MEASURE, element])))
             case _, ast.Call(_, [data, *_]):
-                self._assign_further_data(target, data)
+                self._assign_further_data(target, data, earlier)
+            case _, ast.Name(name):
+                for at, line in reversed(list(enumerate(earlier))):
+                    if isinstance(line, ast.Assign) and name in map(name_of, line.targets):
+                        self._assign_further_data(target, line.value, earlier[:at])
+                        return
 
     def _has_batches(self, values: ast.expr) -> bool:
         known = [self._value(each).known for each in ast.walk(values) if isinstance(each, ast.Name | ast.Attribute)]
@@ -179,6 +184,8 @@ class _Walk(StatementWalk):
     # -- calls
 
     def _call(self, call: ast.Call) -> Traced:
+        if isinstance(call.func, ast.Attribute) and call.func.attr == "__next__":
+            call = ast.copy_location(ast.Call(ast.Name("next"), [call.func.value], []), call)
         name, (function, receiver) = name_of(call.func), self._callee(call.func)
         given = list(map(self._value, call.args))
         named = {each.arg or "": self._value(each.value) for each in call.keywords}

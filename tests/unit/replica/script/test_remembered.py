@@ -568,6 +568,13 @@ REFUSED = {
         lines("import pandas\nlog = pandas.DataFrame({'a': []})", "log.loc[step] = 1", after="log.to_csv(os.devnull)"),
         "needs the script's `log` .* cannot get this DataFrame",
     ),
+    "further data by a name": (
+        lines(top="scale = x", header="_, x in both").replace(
+            "    for _", f"    both = zip({BATCHES}, [1] * 99)\n    for _"
+        ),
+        "draws from",
+    ),
+    "an iterator's method": (lines("rates = iter(range(99))", top="scale = rates.__next__()"), "draws from `rates`"),
     "further data with a count": (
         lines(top="scale = x", header=f"_, (__, x) in enumerate(zip({BATCHES}, [1] * 99))"),
         "draws from",
@@ -816,8 +823,16 @@ def test_a_guard_is_not_taken_back_without_what_it_guards(run_as_launched, monke
     assert run_as_launched(TOP + lines("done, rate = False, 1", top=top, header=ACCUMULATING))["rate"] == 0.5
 
 
-def test_a_mean_of_accumulated_batches_is_no_count(result_of):
-    text = lines("mean = 0", top="mean = 0.9 * mean + measure() / 99; scale = mean", header=ACCUMULATING)
+@pytest.mark.parametrize(
+    ("before", "top"),
+    [
+        ("mean = 0", "mean = 0.9 * mean + measure() / 99; scale = mean"),
+        (ANNEALED.replace("+= 1", "+= x.shape[0]"), "scale = gates(torch.ones(1))"),
+    ],
+    ids=["a mean", "the place in a queue"],
+)
+def test_what_follows_from_accumulated_batches_is_no_count(before, top, result_of):
+    text = lines(before, top=top, header=ACCUMULATING)
 
     assert result_of(text, restart=RESTART) == result_of(text)
 
