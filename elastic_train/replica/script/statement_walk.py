@@ -9,7 +9,7 @@ import ast
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence
-from types import FrameType, FunctionType, MethodType
+from types import FrameType, FunctionType, MethodType, NoneType
 from typing import Any, NamedTuple
 
 import torch
@@ -343,11 +343,18 @@ class StatementWalk(ABC):
                 return deciding if deciding in results else None if None in results else not deciding
             case ast.UnaryOp(ast.Not(), part):
                 return None if (result := self._settled(part)) is None else not result
-            case ast.Name() | ast.Attribute() if self._changing is not None:
-                value = self._value(test)
-                if type(value.known) is bool and not any(each in self._changing for each in value.sources):
-                    return value.known
+            case ast.Compare(ast.Name() | ast.Attribute() as left, [ast.Eq()], [ast.Constant(str(text))]):
+                return setting == text if type(setting := self._setting(left)) in (str, NoneType) else None
+            case ast.Name() | ast.Attribute():
+                return setting if type(setting := self._setting(test)) is bool else None
         return None
+
+    def _setting(self, node: ast.expr) -> Any:
+        """Return its object if the loop does not change that; otherwise MISSING."""
+        if self._changing is None:
+            return MISSING
+        value = self._value(node)
+        return MISSING if any(each in self._changing for each in value.sources) else value.known
 
     def _read(self, variable: Variable) -> Traced:
         return self._values.get(variable) or self._first_value(variable)

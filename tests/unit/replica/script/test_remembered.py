@@ -350,6 +350,9 @@ CARRIED = {
     "a library's metric": lines(
         "import library\nsum_ = library.Sum()", "sum_.add(step)", after="results.append(sum_.get())"
     ),
+    "a count of a later phase": lines(
+        "it, phase = 0, 'early'", "if phase == 'late': it += 1\nif step > 2: phase = 'late'", top="scale = 1 + it"
+    ),
     "a total": lines("total = 0", "total += step", after="results.append(total)"),
     "the last measure": lines("last = None", "if step % 99 == 5: last = measure()", after="results.append(last)"),
 }
@@ -378,6 +381,10 @@ LEFT_ALONE = {
     ),
     "a record that is switched off": lines(
         "lowest, keeps = 9, False", "if keeps and run.is_first and measure() < lowest: lowest = measure(); save()"
+    ),
+    "a record that another mode would keep": lines(
+        "lowest, mode = 9, 'last'",
+        "if mode == 'best' and run.is_first and measure() < lowest: lowest = measure(); save()",
     ),
     "a record in the state": lines(
         "best = state['best'] = {'loss': 9}", "if measure() < best['loss']: best['loss'] = measure(); save()"
