@@ -62,8 +62,9 @@ class Remembered:
         self._variables = {each.path: each for each in (*choice.needed, *choice.wanted) if not choice.travels(each)}
         self._needs = {each.path: f"`{each.path}` ({choice.line(each)}) for {to}" for each, to in choice.needed.items()}
         self._counts = {each.path for each, to in choice.needed.items() if _trains(to) and choice.only_counts(each)}
+        self._histories = {each.path for each in choice.histories}
         self._printed = {each.path for each in choice.histories if not choice.is_among(each, loop.written)}
-        """The histories that no file gets."""
+        """Those that no file gets."""
         self._training = {each.path for each, to in choice.needed.items() if _trains(to)}
         sums = [*self._variables.values(), *(each for each in choice.needed if is_generator(each.read()))]
         self._sums = {each.path: each for each in sums if choice.grows_with_batches(each)}
@@ -81,7 +82,7 @@ class Remembered:
     @property
     def names(self) -> list[str]:
         """Of those that the result depends on for certain."""
-        return sorted(self._variables.keys() & self._needs.keys())
+        return sorted(self._variables.keys() & self._needs.keys() - self._printed)
 
     def values(self) -> dict[str, Any]:
         """Return what a peer or a checkpoint must get."""
@@ -106,14 +107,14 @@ class Remembered:
             for places in self._saving_lines
         )
 
-    def why_not_carried(self, path: str) -> str:
-        """Return the problem with one whose value cannot be encoded; empty if the run can do without."""
+    def why_not_carried(self, path: str, kind: str) -> str:
+        """Return the problem with one that is or has a value of that kind; empty if the run can do without."""
         if path not in self._needs or path in self._printed:
             return ""
+        other = "append each entry to a file" if path in self._histories else "make that object before the loop"
         return (
-            f"a restarted replica needs the script's {self._needs[path]}, but cannot get this "
-            f"{type(self._variables[path].read()).__name__}: keep only tensors, arrays, numbers and strings in it, "
-            "or make that object before the loop"
+            f"a restarted replica needs the script's {self._needs[path]}, but cannot get this {kind}: keep only plain "
+            f"tensors, arrays, numbers and strings, in lists or dicts, or {other}"
         )
 
     def begin_batch(self) -> None:
@@ -237,13 +238,18 @@ class _Choice:
                     f"the script counts its batches in `{variable.path}` for {what}, and that count begins anew with "
                     "each restart: use run.step_number, which counts the steps from 1"
                 )
-            elif self._is_of_first(variable) and variable in self.histories:
+            elif not self._is_of_first(variable) or is_generator(variable.read()):
+                continue
+            elif self._is_of_library(variable) and not self._is_guard(variable):
+                # A metric, say, which the library resets in ways that its source does not show.
+                continue
+            elif variable in self.histories:
                 yield (
                     f"the script reports `{variable.path}`, but adds to it on only one replica "
                     f"({self.line(variable)}), and the next would lack its beginning: let every replica add to it, and "
                     "only the first write it. Or append each entry to a file"
                 )
-            elif self._is_of_first(variable) and not is_generator(variable.read()):
+            else:
                 yield (
                     f"the script needs `{variable.path}` for {what}, but changes it on only one replica "
                     f"({self.line(variable)}), and another may be next: let every replica measure and change it under "

@@ -13,7 +13,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from pathlib import PurePath
 from types import BuiltinFunctionType, FrameType, GeneratorType, MethodType, ModuleType
-from typing import Any
+from typing import IO, Any
 
 import torch
 
@@ -112,6 +112,8 @@ class _Walk(StatementWalk):
         self._frame, self._loop, self._emptied = frame, loop, emptied
         self._remembering: set[type] = first._remembering if first else set()
         """The kinds of module whose ``forward`` changes a variable. Of any other the walk enters only one."""
+        self._rewritten: set[IO[Any]] = first._rewritten if first else set()
+        """The files that the loop writes anew, and so does not add to."""
         self._running = {(each.f_code.co_filename, each.f_lineno) for each in script_frames(with_trainer=True)}
         """The lines that ask for the batch."""
         self._own_modules = [each for each in self._modules(self._model) if is_of_script(type(each.known))]
@@ -258,13 +260,15 @@ class _Walk(StatementWalk):
     def _note_files(self, call: ast.Call, values: Sequence[Traced]) -> None:
         if self._is_in_library:
             return
-        if name_of(call.func).startswith(_WRITING):
+        files = [file for each in values if (file := file_of(each.known))]
+        is_printed = name_of(call.func) == "write" and not (files or values[0].known is MISSING)
+        if name_of(call.func).startswith(_WRITING) and not is_printed:
             # In the loop a mean of the last entries, say, is only a line of a log.
             used = (each for each in sources_of(values) if isinstance(each, Variable))
             self._round.written.update(used if self._is_after_loop else whole_variables(values[1:]))
-        files = [file for each in values if (file := file_of(each.known))]
         self._round.files.update(files)
-        names = list(map(emptied_name, files))
+        self._rewritten.update(files if name_of(call.func) in ("seek", "truncate") else ())
+        names = [emptied_name(each) for each in files if each not in self._rewritten]
         if (path := opened_path(call, "a")) and any(each in self._emptied for each in self._names_of_path(path)):
             names.append(ast.unparse(path))
         self._round.emptied += [f"{each} ({self._line})" for each in names if each]

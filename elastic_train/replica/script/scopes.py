@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import inspect
 import sys
+from collections import Counter
 from collections.abc import Callable, Hashable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -51,6 +52,7 @@ class Variables:
     def __init__(self) -> None:
         self._frames = script_frames()
         self._made: dict[tuple[int, Hashable], Variable] = {}
+        self._paths: Counter[str] = Counter()
 
     def of_running(self, frame: FrameType) -> Scope:
         def scope(name: str) -> Variable:
@@ -77,27 +79,34 @@ class Variables:
             return self.entry(owner, name, path)
         kind: Any = type if issubclass(type(owner), type) else object
         read, write = partial(_attribute, owner, name), partial(kind.__setattr__, owner, name)
-        return self._made.setdefault((id(owner), name), Variable(f"{path}.{name}", read, write, owner))
+        return self._once((id(owner), name), Variable(f"{path}.{name}", read, write, owner))
 
     def entry(self, owner: dict[Any, Any], key: Hashable, path: str) -> Variable:
         read, write = partial(dict.get, owner, key, MISSING), partial(type(owner).__setitem__, owner, key)
-        return self._made.setdefault((id(owner), (key,)), Variable(f"{path}[{key!r}]", read, write, owner))
+        return self._once((id(owner), (key,)), Variable(f"{path}[{key!r}]", read, write, owner))
+
+    def _once(self, key: tuple[int, Hashable], new: Variable) -> Variable:
+        """A state has each by its path, so two that the source names alike are numbered."""
+        if key not in self._made:
+            self._paths[path := new.path] += 1
+            new.path += f" #{self._paths[path]}" if self._paths[path] > 1 and new.owner is not None else ""
+        return self._made.setdefault(key, new)
 
     def _global(self, variables: dict[str, Any], name: str) -> Variable:
         path = f"{variables.get('__name__')}.{name}".removeprefix("__main__.")
         new = Variable(path, partial(variables.get, name, MISSING), partial(variables.__setitem__, name))
-        return self._made.setdefault((id(variables), name), new)
+        return self._once((id(variables), name), new)
 
     def _local(self, frame: FrameType, name: str) -> Variable:
         new = Variable(name, lambda: locals_of(frame).get(name, MISSING), lambda to: assign_locals(frame, {name: to}))
-        return self._made.setdefault((id(frame), name), new)
+        return self._once((id(frame), name), new)
 
     def _cell(self, function: FunctionType, name: str, cell: CellType) -> Variable:
         for frame in self._frames:
             if name in frame.f_code.co_cellvars and f"{frame.f_code.co_name}.<locals>" in function.__code__.co_qualname:
                 return self._local(frame, name)
         read, write = partial(_attribute, cell, "cell_contents"), partial(setattr, cell, "cell_contents")
-        return self._made.setdefault((id(cell), name), Variable(f"{function.__name__}().{name}", read, write))
+        return self._once((id(cell), name), Variable(f"{function.__name__}().{name}", read, write))
 
 
 def with_source(value: Any) -> tuple[FunctionType, ast.FunctionDef] | None:

@@ -15,7 +15,7 @@ import dataclasses
 import weakref
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
-from datetime import date, datetime
+from datetime import date, datetime, timedelta
 from pathlib import PosixPath
 from types import SimpleNamespace
 from typing import Any, cast
@@ -33,6 +33,7 @@ MISSING: Any = object()
 _KEPT = "kept"
 """The kind of a value that cannot be carried. The loading script keeps its own."""
 _INLINE, _MOST_INLINE_BYTES = "#", 1024
+_STACKED_AT_ONCE, _MOST_STACKED_BYTES = 256, 1 << 20
 
 _PLAIN = (type(None), bool, int, float, str)
 _STATE_METHODS = ("state_dict", "load_state_dict")
@@ -77,13 +78,15 @@ class ValueEncoder:
         self.arrays: dict[str, np.ndarray] = {}
         """Those of the ``tensors`` that are the bytes of an array, as they are."""
         self.problems: list[str] = []
+        self.problem_kind = ""
+        """The type of the last value with one."""
         self._beginning = beginning
         self._shared = {_identity(value): name for name, value in shared.items()}
         self._seen: dict[object, tuple[str, Any]] = {}
         """The first path of each value. The value is kept, so that no other gets its address."""
         self._is_in_object = False
         self.takes_histories = False
-        """Whether new dataclasses are carried, and small tensors and arrays go into the JSON. One for each step would
+        """Whether new dataclasses are carried, and small tensors are stacked or go into the JSON. One for each step would
         outlast a joiner's timeouts."""
 
     def encode(self, value: Any, path: str) -> Any:
@@ -103,7 +106,8 @@ class ValueEncoder:
             encoded = self._encode_new(value, path)
         except Exception as error:
             reason = str(error) if isinstance(error, _NotCarried) else f"which cannot be read ({error!r}): mend that"
-            self.problems.append(f"{path} is a {type(value).__name__}, {reason}")
+            self.problem_kind = type(value).__name__
+            self.problems.append(f"{path} is a {self.problem_kind}, {reason}")
             return [_KEPT]
         if may_repeat:
             self._seen[identity] = path, value
@@ -139,6 +143,10 @@ class ValueEncoder:
             return [kind, str(value)]
         if isinstance(value, tuple) and hasattr(value, "_fields") and type(value).__base__ is tuple:
             return ["namedtuple", _tuple_name(type(value)), *self._entries(value, path)]
+        if type(value) is timedelta:
+            return [kind, value.days, value.seconds, value.microseconds]
+        if self.takes_histories and _can_be_stacked(value):
+            return ["stacked", value[0].is_cpu, self._encode_numbers(_stacked_on_host(value), path)]
         if type(value) is deque:
             return [kind, value.maxlen, *self._entries(value, path)]
         if type(value) in _FILLED.values() or type(value) in _IMMUTABLE.values():
@@ -255,6 +263,13 @@ class ValueDecoder:
             return own
         if kind in _TIMES:
             return _TIMES[kind].fromisoformat(arguments[0])
+        if kind == "timedelta":
+            return timedelta(*arguments)
+        if kind == "stacked":
+            tensors = self.load(arguments[1], MISSING, path).to("cpu" if arguments[0] else self._device).unbind()
+            own = own if type(own) is list and self._take(own) else []
+            own[:] = tensors
+            return own
         if kind == "dataclass":
             kind, own = "attributes", _new_dataclass(arguments.pop(0))
         if kind == "attributes":
@@ -425,6 +440,24 @@ def _new_generator(device: torch.device, library: str, variant: str) -> Any:
     if library == "torch":
         return torch.Generator("cpu" if variant == "cpu" else device)
     return np.random.RandomState() if library == "legacy" else runtime.Random()
+
+
+def _can_be_stacked(value: Any) -> bool:
+    if (
+        type(value) is not list
+        or len(value) < _STACKED_AT_ONCE
+        or any(type(each) is not torch.Tensor for each in value)
+    ):
+        return False
+    kinds = {(each.shape, each.dtype, each.device, each.layout) for each in value}
+    return len(kinds) == 1 and value[0].layout == torch.strided and value[0].nbytes <= _MOST_STACKED_BYTES
+
+
+@torch.no_grad()
+def _stacked_on_host(tensors: list[torch.Tensor]) -> torch.Tensor:
+    """An accelerator may have no room for a second copy."""
+    starts = range(0, len(tensors), _STACKED_AT_ONCE)
+    return torch.cat([torch.stack(tensors[at : at + _STACKED_AT_ONCE]).cpu() for at in starts])
 
 
 def _new_dataclass(name: str) -> Any:

@@ -448,7 +448,8 @@ class StatementWalk(ABC):
         if type(known) is TracedMethod:
             given, known = [known.receiver, *given], known.function
         elif type(known) is MethodType:
-            given, known = [Traced(known=known.__self__), *given], known.__func__
+            owner = Variable(function.variable.path.rpartition(".")[0] or "self") if function.variable else None
+            given, known = [Traced(known=known.__self__, variable=owner), *given], known.__func__
         elif type(known) is staticmethod:
             known = known.__func__
         if len(self._calls) > _DEPTH or self._lines_left <= 0 or (found := with_source(known)) is None:

@@ -315,7 +315,7 @@ CARRIED = {
     ),
     "rows of a dataclass": lines(
         "import datetime\nRow = dataclasses.make_dataclass('Row', ['step', 'day'], frozen=True)\nrows = []",
-        "rows.append(Row(step, datetime.datetime(2000, 1, step)))",
+        "rows.append(Row(step, (datetime.datetime(2000, 1, step), datetime.timedelta(step / 7))))",
         after="results.append(repr(rows))",
     ),
     "an array that is filled": lines("log = torch.zeros(13)", "log[step] = step", after="results.append(log.tolist())"),
@@ -352,6 +352,21 @@ CARRIED = {
     ),
     "a count of a later phase": lines(
         "it, phase = 0, 'early'", "if phase == 'late': it += 1\nif step > 2: phase = 'late'", top="scale = 1 + it"
+    ),
+    "two of them": lines(
+        "import library\na, b = library.Sum(), library.Sum()",
+        "a.add(step); b.add(1)",
+        after="results.append((a.get(), b.get()))",
+    ),
+    "two hooks of one class": lines(
+        "class Hook:\n    n = 0\n    def __call__(self, _, x, y): self.n += y; return self.n\n"
+        "same = torch.nn.Identity(); same.register_forward_hook(Hook()); same.register_forward_hook(Hook())",
+        top="scale = same(1)",
+    ),
+    "many tensors": lines(
+        "log = alias = []",
+        "log.extend(torch.arange(300).view(100, 3).bfloat16() * step)",
+        after="results.append(torch.stack(alias).tolist())",
     ),
     "a total": lines("total = 0", "total += step", after="results.append(total)"),
     "the last measure": lines("last = None", "if step % 99 == 5: last = measure()", after="results.append(last)"),
@@ -478,6 +493,12 @@ LEFT_ALONE = {
         "buffer = []",
         "if run.is_first:\n    buffer.append(step)\n    if step % 4 == 0: buffer.clear()",
         after="torch.save(buffer, os.devnull)",
+    ),
+    "a list that the first prints": lines(
+        "log = []", "if run.is_first: log.append(step)", after="sys.stdout.write(str(log))"
+    ),
+    "a file that is written anew": lines(
+        "file = open(out.parent / 'progress', 'w')", "file.write(str(step)); file.seek(0)", after="file.close()"
     ),
     "two files by one parameter": lines(
         "def begin(path): path.write_text('')\n"
@@ -754,10 +775,18 @@ def test_threads_in_a_list_stay_behind_and_a_history_beside_them_does_not(result
     assert result_of(text, restart=RESTART)[2] == list(range(1, STEPS + 1))
 
 
-def test_a_long_history_of_tensors_adds_no_tensors_to_the_state(run_as_launched):
-    body = "log.extend(torch.ones(100)); results[:] = run._loop._state.export()"
+@pytest.mark.parametrize("entries", ["torch.ones(100, 999)", "zip(range(100), torch.ones(100))"])
+def test_a_long_history_of_tensors_adds_at_most_one_to_the_state(entries, run_as_launched):
+    body = f"log.extend({entries}); results[:] = run._loop._state.export()"
 
-    assert run_as_launched(TOP + lines("log = []", body, after="use(log)"))["results"] == ["json"]
+    assert len(run_as_launched(TOP + lines("log = []", body, after="use(log)"))["results"]) <= 2
+
+
+def test_a_metric_that_only_the_first_computes_may_name_a_file(result_of):
+    body = "if run.is_first: setattr(metric, 'to' + 'tal', 0); metric.add(step); save(str(metric.get()))"
+    text = lines("import library\nmetric = library.Sum()", body)
+
+    assert result_of(text, restart=RESTART) == result_of(text)
 
 
 def test_an_evaluation_adds_to_a_history_but_does_not_advance_a_count_in_a_forward(run_as_launched):
