@@ -27,6 +27,7 @@ from elastic_train.replica.script.dependence import (
     REPORTS,
     SAVES,
     Asked,
+    Assignment,
     NextElement,
     Origin,
     Round,
@@ -225,12 +226,13 @@ class _Choice:
                 "restart: choose the element by run.step_number, or make it a part of the samples of run.batches"
             )
         for variable, what in self._read_later.items():
-            is_at_moments = all(Origin.MOMENT in each.conditions for each in self._changes[variable])
+            is_at_moments = all(map(_may_be_missed, self._changes[variable]))
             is_object = not (_is_unset(variable) or _is_plain(variable.read()) or self.travels(variable))
             if _trains(what) and is_at_moments and is_object and _is_live(variable):
                 yield (
                     f"the script assigns `{variable.path}` for {what} at certain steps ({self.line(variable)}), which "
-                    "a restarted replica may have missed: choose it in each step, as under `if run.step_number > 100:`"
+                    "a restarted replica may have missed: choose it before the loss in each step, as under "
+                    "`if run.step_number > 100:`"
                 )
         for variable, what in self.needed.items():
             if variable is self._loop.enumerated:
@@ -263,9 +265,9 @@ class _Choice:
         return [(each, conditions) for conditions in saves for each in conditions if isinstance(each, Asked)]
 
     def is_among(self, variable: Variable, variables: Collection[Variable]) -> bool:
-        """Return whether it is one of them, or an entry of one."""
-        is_entry = issubclass(type(variable.owner), dict) and any(each.read() is variable.owner for each in variables)
-        return is_entry or variable in variables
+        """Return whether it is one of them, an entry of one, or another name for the list or dict of one."""
+        own = [each for each in (variable.owner, variable.read()) if issubclass(type(each), list | dict)]
+        return variable in variables or any(each.read() is container for container in own for each in variables)
 
     def line(self, variable: Variable) -> str:
         return self._loop.changes[variable][0].line
@@ -467,6 +469,13 @@ def find_remembered(evaluate: Callable[[], object] | None, parts: TrainedParts, 
 def _variables_in(sources: Sources) -> set[Variable]:
     untested = (each.variable if isinstance(each, Tested) else each for each in sources)
     return {each for each in untested if isinstance(each, Variable)}
+
+
+def _may_be_missed(change: Assignment) -> bool:
+    """Return whether it is of one step, or chooses by the step's number for the next."""
+    sources = change.data | change.conditions
+    is_for_next = {Origin.STEP, Origin.STEPPED} <= sources and not {Origin.MEASURE, Origin.WEIGHTS} & change.data
+    return is_for_next or Origin.MOMENT in change.conditions
 
 
 def _trains(what: str) -> bool:

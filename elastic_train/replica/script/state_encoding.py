@@ -86,8 +86,8 @@ class ValueEncoder:
         """The first path of each value. The value is kept, so that no other gets its address."""
         self._is_in_object = False
         self.takes_histories = False
-        """Whether new dataclasses are carried, and small tensors are stacked or go into the JSON. One for each step would
-        outlast a joiner's timeouts."""
+        """Whether new dataclasses are carried, and small tensors are stacked or go into the JSON. One for each step
+        would outlast a joiner's timeouts."""
 
     def encode(self, value: Any, path: str) -> Any:
         if type(value) in _PLAIN:

@@ -234,7 +234,8 @@ class StatementWalk(ABC):
         if old.is_part:
             return
         whole = _container_of(node) if old.known is MISSING or type(old.known) is property else None
-        if whole and hasattr(type((container := self._value(whole)).known), "__setitem__"):
+        container = self._value(whole)
+        if whole and (hasattr(type(container.known), "__setitem__") or _container_of(whole)):
             self._change_in_place(whole, container, sources | container.sources, is_arithmetic)
         elif old.variable:
             self._change(old.variable, old._replace(sources=sources), is_arithmetic)

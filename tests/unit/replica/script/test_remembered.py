@@ -368,6 +368,11 @@ CARRIED = {
         "log.extend(torch.arange(300).view(100, 3).bfloat16() * step)",
         after="results.append(torch.stack(alias).tolist())",
     ),
+    "in nested dicts": lines(
+        "log = collections.defaultdict(lambda: collections.defaultdict(list))",
+        "log['train']['loss'].append(step)",
+        after="results.append(log['train']['loss'])",
+    ),
     "a total": lines("total = 0", "total += step", after="results.append(total)"),
     "the last measure": lines("last = None", "if step % 99 == 5: last = measure()", after="results.append(last)"),
 }
@@ -601,6 +606,10 @@ REFUSED = {
             "    for _", f"    both = zip({BATCHES}, [1] * 99)\n    for _"
         ),
         "draws from",
+    ),
+    "a function for the next step": (
+        lines("act = torch.relu", "act = torch.tanh if step > 3 else torch.relu", top="scale = act(torch.ones(()))"),
+        "assigns `act` for the loss",
     ),
     "an iterator's method": (lines("rates = iter(range(99))", top="scale = rates.__next__()"), "draws from `rates`"),
     "further data with a count": (
