@@ -43,8 +43,8 @@ class Tested(NamedTuple):
     """As ``count == 0`` or ``mask is None``, under which a script sets something up."""
 
 
-class Place(NamedTuple):
-    """Of a statement, without its block."""
+class StatementLines(NamedTuple):
+    """Without those of its block."""
 
     file: str
     lines: range
@@ -53,7 +53,7 @@ class Place(NamedTuple):
 class Asked(NamedTuple):
     """The script's question for ``run.is_first``."""
 
-    places: tuple[Place, ...]
+    places: tuple[StatementLines, ...]
     """From the loop's statement to that of the question, in a function that it calls."""
     conditions: Sources
     is_before_step: bool

@@ -70,7 +70,9 @@ def is_averaged(before: torch.Tensor, after: torch.Tensor, weights: Iterable[tor
     if before.shape != after.shape or int((before != after).sum()) < _LEAST_NUMBERS:
         return False
     start, end = before.double(), after.double()
-    rounding = _ROUNDINGS * torch.finfo(after.dtype).eps * max(start.norm(), end.norm())
+    # The sums below round too, which counts for weights of float64.
+    precision = torch.finfo(after.dtype).eps + _ROUNDINGS * torch.finfo(torch.float64).eps
+    rounding = _ROUNDINGS * precision * max(start.norm(), end.norm())
     move, targets = end - start, [each.double() for each in weights if each.shape == start.shape]
     # Weight decay alone moves in a straight line, on which a copy of an earlier step lies part of the way too.
     unscaled = move - start * (move.dot(start) / start.dot(start)).nan_to_num()

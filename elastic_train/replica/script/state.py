@@ -242,9 +242,8 @@ class ScriptState:
             content[_REMEMBERED + path] = encoder.encode(value, _REMEMBERED + path)
             if encoder.problems[problems:]:
                 del content[_REMEMBERED + path]
-                encoder.problems[problems:] = filter(
-                    None, [self._remembered.why_not_carried(path, encoder.problem_kind)]
-                )
+                why = self._remembered.why_not_carried(path, encoder.problem_kind)
+                encoder.problems[problems:] = [why] if why else []
                 problems = len(encoder.problems)
         encoder.takes_histories = False
         if self._copies is not None:

@@ -19,9 +19,9 @@ from elastic_train.replica.script.dependence import (
     Assignment,
     Effect,
     Origin,
-    Place,
     Round,
     Sources,
+    StatementLines,
     Tested,
     without_set_up,
 )
@@ -59,7 +59,7 @@ class _Call(NamedTuple):
     conditions: Sources
     results: list[Traced]
     arguments: Sequence[Traced] = ()
-    places: tuple[Place, ...] = ()
+    places: tuple[StatementLines, ...] = ()
     """Of the statements that have led there."""
 
 
@@ -88,7 +88,7 @@ class StatementWalk(ABC):
         """Of the tests of the blocks that the walk is in."""
         self._passed: Sources = frozenset()
         """Of those under which the script would have left before this line."""
-        self._line, self._place, self._changes = "", Place("", range(0)), 0
+        self._line, self._place, self._changes = "", StatementLines("", range(0)), 0
         self._has_stepped = self._is_in_forward = False
         self._names_of_first = _names_of_first(tree_of(frame.f_code.co_filename))
 
@@ -110,7 +110,7 @@ class StatementWalk(ABC):
         for line in block:
             self._lines_left -= 1
             self._line = self._line if self._is_in_library else self._name_line(line)
-            self._place = Place(self._calls[-1].file, own_lines(line))
+            self._place = StatementLines(self._calls[-1].file, own_lines(line))
             match line:
                 case ast.Assign(targets, value):
                     self._assign_all(targets, value)

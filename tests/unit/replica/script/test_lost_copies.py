@@ -9,7 +9,7 @@ from unittest import mock
 
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from torch import nn
 
@@ -408,6 +408,7 @@ def test_searches_go_on_beyond_the_first_steps(step_s, step, problem_in, monkeyp
 
 
 @given(st.integers(0, 1000), st.floats(1e-3, 0.99), st.sampled_from([torch.float32, torch.float64]))
+@example(233, 0.9800668744535997, torch.float64)
 def test_fuzz_any_share_of_the_way_is_an_average_unless_one_number_strays(seed, share, dtype):
     before, weights = torch.randn(2, 64, dtype=dtype, generator=torch.Generator().manual_seed(seed))
     after = (1 - share) * before + share * weights
