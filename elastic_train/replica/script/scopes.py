@@ -109,11 +109,16 @@ class Variables:
         return self._once((id(cell), name), Variable(f"{function.__name__}().{name}", read, write))
 
 
-def with_source(value: Any) -> tuple[FunctionType, ast.FunctionDef] | None:
-    """Return a function without its decorators, and its source; None unless it is the script's or a library's."""
+def undecorated(value: Any) -> Any:
+    """As ``inspect.unwrap``, which would run an object's own ``__getattr__``."""
     while type(value) is FunctionType and "__wrapped__" in vars(value):
         value = vars(value)["__wrapped__"]
-    if type(value) is not FunctionType or is_own_module(value.__module__):
+    return value
+
+
+def with_source(value: Any) -> tuple[FunctionType, ast.FunctionDef] | None:
+    """Return a function without its decorators, and its source; None unless it is the script's or a library's."""
+    if type(value := undecorated(value)) is not FunctionType or is_own_module(value.__module__):
         return None
     if is_installed(value.__code__.co_filename) and str(value.__module__).partition(".")[0] in _NOT_FOLLOWED:
         return None

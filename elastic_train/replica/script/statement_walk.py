@@ -9,7 +9,7 @@ import ast
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence
-from types import FrameType, FunctionType, MethodType, NoneType
+from types import FrameType, MethodType, NoneType
 from typing import Any, NamedTuple
 
 import torch
@@ -27,7 +27,7 @@ from elastic_train.replica.script.dependence import (
 )
 from elastic_train.replica.script.liveness import own_lines
 from elastic_train.replica.script.running_source import tree_of
-from elastic_train.replica.script.scopes import Scope, Variable, Variables, with_source
+from elastic_train.replica.script.scopes import Scope, Variable, Variables, undecorated, with_source
 from elastic_train.replica.script.source_walk import name_of
 from elastic_train.replica.script.state_encoding import MISSING
 from elastic_train.replica.script.traced import (
@@ -442,9 +442,7 @@ class StatementWalk(ABC):
         self, function: Traced, given: Sequence[Traced], named: Mapping[str, Traced], *, of_library: bool = False
     ) -> Traced | None:
         """Walk a function of the script's own, or also a method ``of_library``. Return its result; None for others."""
-        known = (method_of(function, "__call__", type(function.known).__mro__) or function).known
-        while type(known) is FunctionType and "__wrapped__" in vars(known):
-            known = vars(known)["__wrapped__"]
+        known = undecorated((method_of(function, "__call__", type(function.known).__mro__) or function).known)
         is_method = type(known) in (TracedMethod, MethodType)
         if type(known) is TracedMethod:
             given, known = [known.receiver, *given], known.function
