@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import IO, Any, NamedTuple
 
-from elastic_train.replica.script.scopes import Variable
+from elastic_train.replica.script.scopes import Variable, Variables
 
 SAVES = "the weights that it saves"
 """``Effect.what`` of a save."""
@@ -93,12 +93,15 @@ class Effect(NamedTuple):
 class Round:
     """What the script does for one batch."""
 
+    variables: Variables = field(default_factory=Variables)
     changes: dict[Variable, list[Assignment]] = field(default_factory=dict)
     effects: list[Effect] = field(default_factory=list)
     together: list[Sources] = field(default_factory=list)
     """Of each quotient, and of each index with what it indexes."""
-    enumerated: Variable | None = None
-    """That in which the loop itself counts, as by ``enumerate``."""
+    enumerated: set[Variable] = field(default_factory=set)
+    """Those in which the loop itself counts, as by ``enumerate``, or a loop around it."""
+    targets: set[Variable] = field(default_factory=set)
+    """Those that the loop itself assigns anew in each round."""
     beside_weights: Sources = frozenset()
     """Of all that it saves together with them."""
     file_names: set[Variable | None] = field(default_factory=set)
@@ -107,8 +110,10 @@ class Round:
     """The conditions of what it does to the model and no state has, such as ``model.apply``."""
     written: set[Variable] = field(default_factory=set)
     """Those that it writes whole into a file, or from which the lines after the loop write one."""
+    read_first: set[Variable] = field(default_factory=set)
+    """Those that it may read before it assigns them."""
     read_after: set[Variable] = field(default_factory=set)
-    """By those lines."""
+    """Likewise by the lines after the loop."""
     files: set[IO[Any]] = field(default_factory=set)
     """The open ones that it adds to."""
     emptied: list[str] = field(default_factory=list)

@@ -20,6 +20,7 @@ from elastic_train.replica.script.statement_walk import TrainedParts
 from elastic_train.replica.script.step import ScriptStep
 from elastic_train.replica.script.variables import Found, reached_from, script_variables
 from elastic_train.replica.script.weight_copies import WeightCopies
+from elastic_train.tensors.samples import is_plain_float, memory_of
 from elastic_train.tensors.shards import reshard
 
 
@@ -85,7 +86,11 @@ class Guards:
         ]
         parts = [*self._model.modules(), *optimizers, *groups, *stepped, *copies, *self._data]
         carried = [*groups, *in_state, *copies, *self._data, *self._trained()]
-        return find_remembered(evaluate, TrainedParts(self._model, _ids(parts)), _ids(carried))
+        memory = {memory_of(each) for each in (*self._trained(), *self._carried()) if is_plain_float(each)}
+        hooks = {f"hook {at}": each for at, each in enumerate(_hooks_of(self._model, optimizers))}
+        # With the model and the state, as a module's `state_dict` lacks its plain attributes.
+        objects = reached_from(script_variables() | hooks | {"the model": self._model}, self._data)
+        return find_remembered(evaluate, TrainedParts(self._model, _ids(parts)), _ids(carried) | memory, objects)
 
     def _variables(self) -> dict[str, Any]:
         hooks = [[*each._optimizer_step_post_hooks.values()] for each in self._parts.optimizers]
@@ -105,6 +110,15 @@ class Guards:
 
     def _carried(self) -> list[Any]:
         return [each for entry in self._own.entries().values() for each in entry.numbers]
+
+
+def _hooks_of(model: nn.Module, optimizers: Iterable[Any]) -> list[Any]:
+    """The script may have no other name for one. Their keys differ between processes."""
+    tables = [own for each in optimizers for own in (each._optimizer_step_pre_hooks, each._optimizer_step_post_hooks)]
+    for each in model.modules():
+        tables += [each._forward_pre_hooks, each._forward_hooks, each._backward_pre_hooks, each._backward_hooks]
+    tables += [each._backward_hooks or {} for each in model.parameters()]
+    return [hook for table in tables for hook in table.values()]
 
 
 def _ids(objects: Iterable[Any]) -> set[int]:

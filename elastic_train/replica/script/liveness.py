@@ -71,6 +71,17 @@ def line_of(frame: FrameType) -> Line:
         nodes.append(around[0])
 
 
+def loops_in_stage(frame: FrameType) -> list[ast.For | ast.While]:
+    """Return those around its line, the outermost first, that begin within its function and after ``join``."""
+    line, loops = line_of(frame), list[ast.For | ast.While]()
+    for node in line.nodes[line.nodes.index(line.scope) :]:
+        if isinstance(node, ast.For | ast.While):
+            loops.append(node)
+        elif isinstance(node, ast.With) and "join" in " ".join(map(ast.unparse, node.items)):
+            loops.clear()
+    return loops
+
+
 def lines_around(frame: FrameType, loop: ast.AST) -> tuple[list[ast.stmt], list[ast.stmt]]:
     """Return those of its function before and after the loop, or the line that has led there."""
     line, earlier, later = line_of(frame), list[ast.stmt](), list[ast.stmt]()

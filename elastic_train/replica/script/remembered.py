@@ -9,14 +9,11 @@ from __future__ import annotations
 import ast
 import inspect
 import os
-import pickle
-import zlib
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from itertools import islice
-from pathlib import PosixPath
 from typing import Any
 
 import numpy as np
@@ -35,14 +32,18 @@ from elastic_train.replica.script.dependence import (
     Tested,
     without_set_up,
 )
-from elastic_train.replica.script.liveness import is_variable_live, line_of
+from elastic_train.replica.script.liveness import is_variable_live, lines_around, loops_in_stage
+from elastic_train.replica.script.namespaces import digest_of
+from elastic_train.replica.script.process_names import is_about_process
 from elastic_train.replica.script.round_walk import follow_round
 from elastic_train.replica.script.scopes import Variable
-from elastic_train.replica.script.state_encoding import MISSING, is_generator, set_generator, state_of
+from elastic_train.replica.script.source_walk import name_of
+from elastic_train.replica.script.state_encoding import MISSING, SCALARS, is_generator, set_generator, state_of
 from elastic_train.replica.script.statement_walk import TrainedParts
-from elastic_train.replica.script.variables import OWN_TRAINER, is_installed, script_frames
+from elastic_train.replica.script.unseen_changes import UnseenChanges
+from elastic_train.replica.script.variables import OWN_TRAINER, Found, is_installed, script_frames
 
-_PLAIN = (type(None), bool, int, float, str, PosixPath, np.float32, np.float64, np.int64, np.ndarray, torch.Tensor)
+_PLAIN = (*SCALARS, np.ndarray, torch.Tensor)
 _LOOKED_AT, _MOST_NUMBERS = 16, 1 << 16
 """The entries of a container that tell whether it is plain, and the largest tensor that each batch copies."""
 _SEED = " (seed)"
@@ -51,8 +52,8 @@ _SEED = " (seed)"
 class Remembered:
     """Those that are not in the script's state. Make it when the script asks for its first batch."""
 
-    def __init__(self, loop: Round | None = None, carried: Container[int] = ()) -> None:
-        """``carried`` are the ids of the objects that travel anyway.
+    def __init__(self, loop: Round | None = None, carried: Container[int] = (), objects: Iterable[Found] = ()) -> None:
+        """The last two are as for ``Namespaces``.
 
         Raises:
             ConfigError: a restart would change the script's result all the same.
@@ -69,10 +70,11 @@ class Remembered:
         self._training = {each.path for each, to in choice.needed.items() if _trains(to)}
         sums = [*self._variables.values(), *(each for each in choice.needed if is_generator(each.read()))]
         self._sums = {each.path: each for each in sums if choice.grows_with_batches(each)}
+        self.unseen = UnseenChanges(objects, loop, choice.uses, carried)
         self._files = loop.files
         self._saving_lines = {each.places for each, _ in choice.asks_to_save()}
         generators = {path: each.read() for path, each in self._variables.items() if is_generator(each.read())}
-        self._seeds = {path + _SEED: _digest_of(each) for path, each in generators.items()}
+        self._seeds = {path + _SEED: digest_of(each) for path, each in generators.items()}
         self._other_seeds: set[str] = set()
         """Of the generators that the sender of a state has seeded otherwise. This script then keeps its own numbers."""
         self._undo: dict[str, tuple[Any, Callable[[], object]]] = {}
@@ -110,15 +112,16 @@ class Remembered:
 
     def why_not_carried(self, path: str, kind: str) -> str:
         """Return the problem with one that is or has a value of that kind; empty if the run can do without."""
-        if path not in self._needs or path in self._printed:
+        if not (need := self._needs.get(path) or self.unseen.need(path)) or path in self._printed:
             return ""
         other = "append each entry to a file" if path in self._histories else "make that object before the loop"
         return (
-            f"a restarted replica needs the script's {self._needs[path]}, but cannot get this {kind}: keep only plain "
+            f"a restarted replica needs the script's {need}, but cannot get this {kind}: keep only plain "
             f"tensors, arrays, numbers and strings, in lists or dicts, or {other}"
         )
 
     def begin_batch(self) -> None:
+        self.unseen.begin_batch()
         self._undo = self._present_sums()
 
     @contextmanager
@@ -142,6 +145,7 @@ class Remembered:
                 file.flush()
         undo, self._undo = self._undo if self.has_made_no_step else {}, {}
         self.has_made_no_step = False
+        self.unseen.end_batch()
         if passes == 1:
             self._take_back(undo)
         for path, (before, _) in undo.items():
@@ -154,9 +158,11 @@ class Remembered:
     def release(self) -> None:
         """Let the script free them."""
         self._variables, self._undo, self._sums, self._seeds, self._files = {}, {}, {}, {}, set()
+        self.unseen = UnseenChanges((), Round(), {}, ())
 
     def _present_sums(self) -> dict[str, tuple[Any, Callable[[], object]]]:
         """Return by path the value, and what takes back a change to that in place."""
+        self._sums |= self.unseen.sums
         values = {path: each.read() for path, each in self._sums.items()}
         return {path: (value, _undoing(value)) for path, value in values.items()}
 
@@ -180,6 +186,8 @@ class _Choice:
         }
         self.needed: dict[Variable, str] = {}
         """With what depends on each."""
+        self.uses: dict[Variable, str] = {}
+        """Likewise, of all variables that the result depends on, also of those that the walk has seen no change of."""
         self._read_later: dict[Variable, str] = {}
         """Likewise, of those that one step assigns and a later one reads."""
         self._seen: set[tuple[Variable, bool, bool]] = set()
@@ -187,6 +195,7 @@ class _Choice:
         for effect in sorted(loop.effects, key=lambda each: each.what == SAVES):
             self._follow(effect.occasions, effect.what, lasts=True)
             self._follow(effect.data, effect.what, lasts=False)
+        self.uses = dict.fromkeys(sorted(loop.written, key=lambda each: each.path), REPORTS) | self.uses
         reported = [each for each in loop.changes if self.is_among(each, loop.written | loop.read_after)]
         self.histories = [each for each in reported if self._is_history(each) and each not in self.needed]
         for history in self.histories:
@@ -194,9 +203,12 @@ class _Choice:
             for change in loop.changes[history]:
                 self._follow(change.data - {history}, REPORTS, lasts=False)
                 reported += _variables_in(change.conditions)
+        for each in reported:
+            if self.is_among(each, loop.written) and self._is_total(each):
+                self.needed.setdefault(each, REPORTS)
         # The lines after the loop may choose a file by a record.
         records = [each for each in self._changes if self._is_record(each) and not self._is_of_library(each)]
-        leading = [*self.needed, *records, *filter(self._is_figure, reported)]
+        leading = [*self.needed, *records, *filter(self._is_figure, reported), *filter(self._is_free, self._changes)]
         leading = [each for each in leading if not self.travels(each)]
         for variable, what in list(self.needed.items()):
             for other in self._companions(variable) if variable in leading else ():
@@ -235,7 +247,7 @@ class _Choice:
                     "`if run.step_number > 100:`"
                 )
         for variable, what in self.needed.items():
-            if variable is self._loop.enumerated:
+            if variable in self._loop.enumerated:
                 yield (
                     f"the script counts its batches in `{variable.path}` for {what}, and that count begins anew with "
                     "each restart: use run.step_number, which counts the steps from 1"
@@ -245,7 +257,7 @@ class _Choice:
             elif self._is_of_library(variable) and not self._is_guard(variable):
                 # A metric, say, which the library resets in ways that its source does not show.
                 continue
-            elif variable in self.histories:
+            elif what == REPORTS and not self._is_guard(variable):
                 yield (
                     f"the script reports `{variable.path}`, but adds to it on only one replica "
                     f"({self.line(variable)}), and the next would lack its beginning: let every replica add to it, and "
@@ -310,13 +322,14 @@ class _Choice:
 
     def _varies(self, sources: Sources) -> bool:
         origins = {Origin.STEP, Origin.MEASURE, Origin.CLOCK}
-        return bool(origins & sources or _variables_in(sources) & {*self._loop.changes, self._loop.enumerated})
+        return bool(origins & sources or _variables_in(sources) & {*self._loop.changes, *self._loop.enumerated})
 
     def _follow(self, sources: Sources, what: str, *, lasts: bool) -> None:
         self._drawn.update((what, each) for each in sources if isinstance(each, NextElement) and _trains(what))
         # Sorted, since all processes must come to the same message.
         for variable in sorted(_variables_in(sources), key=lambda each: each.path):
-            if variable is self._loop.enumerated and (what != REPORTS or variable in sources):
+            self.uses.setdefault(variable, what)
+            if variable in self._loop.enumerated and (what != REPORTS or variable in sources):
                 self.needed.setdefault(variable, what)
             matters = lasts or variable in sources
             if variable not in self._changes or (variable, lasts, matters) in self._seen:
@@ -425,6 +438,27 @@ class _Choice:
         sets_up = any(map(_is_unset, self._companions(variable))) or variable in _variables_in(self._loop.configuring)
         return (is_rare or self._adds_up(variable)) and not sets_up
 
+    def _is_total(self, variable: Variable) -> bool:
+        """Return whether it is a sum that only the first replica keeps, over the whole run."""
+        changes = self._loop.changes[variable]
+        is_sum = self._adds_up(variable) and all(variable in each.data for each in changes)
+        return (
+            is_sum and self._is_of_first(variable) and not (self._is_guard(variable) or self._is_of_library(variable))
+        )
+
+    def _is_free(self, variable: Variable) -> bool:
+        """Return whether it is a number that can travel without harm. A lambda or a hook may read it unseen."""
+        if type(variable.read()) not in (int, float) or self._is_guard(variable) or self._is_of_first(variable):
+            return False
+        if self._is_of_library(variable) and not isinstance(variable.owner, torch.nn.Module):
+            return False
+        # It would spoil a printed rate or mean, whose other part stays behind.
+        beside = frozenset[Any]().union(*(each for each in self._loop.together if variable in each))
+        others = (each for each in _variables_in(beside) & self._loop.changes.keys())
+        is_alone = any(each not in self._changes or type(each.read()) in (list, deque) for each in others)
+        sets_up = any(map(_is_unset, self._companions(variable))) or variable in _variables_in(self._loop.configuring)
+        return not (Origin.CLOCK in beside or is_alone or sets_up or is_about_process(variable))
+
     def _is_key(self, variable: Variable) -> bool:
         """Return whether it tells a module or a library that a table is large enough, as with RoPE."""
         is_inner = self._is_of_library(variable) or Origin.INPUT in self._loop.changes[variable][0].conditions
@@ -454,16 +488,36 @@ class _Choice:
         return all(Origin.FIRST in each.data | each.conditions for each in self._loop.changes[variable])
 
 
-def find_remembered(evaluate: Callable[[], object] | None, parts: TrainedParts, carried: Container[int]) -> Remembered:
-    """Return those of the loop that asks for a batch. The arguments are as for ``follow_round`` and ``Remembered``."""
-    for frame in script_frames(with_trainer=True):
-        is_library = is_installed(frame.f_code.co_filename) and frame.f_globals.get("__name__") != OWN_TRAINER
-        if not (is_library or frame.f_code.co_flags & inspect.CO_GENERATOR):
-            line = line_of(frame)
-            in_function = line.nodes[line.nodes.index(line.scope) :]
-            if loops := [each for each in in_function if isinstance(each, ast.For | ast.While)]:
-                return Remembered(follow_round(frame, loops[-1], evaluate, parts), carried)
-    return Remembered()
+def find_remembered(
+    evaluate: Callable[[], object] | None, parts: TrainedParts, carried: Container[int], objects: Iterable[Found]
+) -> Remembered:
+    """Return those of the loop that asks for a batch. The arguments are as for ``follow_round`` and ``Remembered``.
+
+    Raises:
+        ConfigError: as ``Remembered``.
+    """
+    frames = [
+        each
+        for each in script_frames(with_trainer=True)
+        if not is_installed(each.f_code.co_filename) or each.f_globals.get("__name__") == OWN_TRAINER
+        if not each.f_code.co_flags & inspect.CO_GENERATOR
+    ]
+    for frame in frames:
+        if loops := loops_in_stage(frame):
+            return Remembered(follow_round(frame, loops[-1], evaluate, parts), carried, objects)
+    for frame in frames:
+        if any(map(_makes_steps, lines_around(frame, ast.Pass())[1])):
+            raise ConfigError(
+                f"the script asks for its first batch before its loop ({os.path.basename(frame.f_code.co_filename)}, "
+                f"line {frame.f_lineno}). A restarted replica gets its state there, and the next lines could write "
+                "over that: write `for batch in run.batches(...):`"
+            )
+    return Remembered(Round(), carried, objects)
+
+
+def _makes_steps(line: ast.stmt) -> bool:
+    calls = (each.func for each in ast.walk(line) if isinstance(each, ast.Call))
+    return isinstance(line, ast.For | ast.While) and bool({"step", "next"} & set(map(name_of, calls)))
 
 
 def _variables_in(sources: Sources) -> set[Variable]:
@@ -485,11 +539,6 @@ def _trains(what: str) -> bool:
 def _write(variable: Variable, value: Any) -> None:
     assert variable.write is not None, "the loop changes it"
     variable.write(value)
-
-
-def _digest_of(generator: Any) -> int:
-    state = state_of(generator)
-    return zlib.crc32(state.numpy() if isinstance(state, torch.Tensor) else pickle.dumps(state))
 
 
 def _is_live(variable: Variable) -> bool:

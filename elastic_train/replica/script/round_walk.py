@@ -25,8 +25,9 @@ from elastic_train.replica.script.dependence import (
     Round,
     Sources,
 )
-from elastic_train.replica.script.liveness import lines_around
+from elastic_train.replica.script.liveness import lines_around, loops_in_stage
 from elastic_train.replica.script.log_files import emptied_name, emptied_paths, file_of, is_of_process, opened_path
+from elastic_train.replica.script.process_names import CLOCKS
 from elastic_train.replica.script.scopes import Variable, Variables
 from elastic_train.replica.script.source_walk import name_of
 from elastic_train.replica.script.state_encoding import MISSING, is_generator
@@ -40,6 +41,8 @@ from elastic_train.replica.script.statement_walk import (
 )
 from elastic_train.replica.script.traced import (
     Traced,
+    any_of,
+    known_among,
     method_of,
     sources_of,
     whole_variables,
@@ -53,14 +56,14 @@ from elastic_train.replica.script.variables import (
     script_frames,
 )
 
-_MOST_INNER_LINES = 400
-"""As ``MOST_LINES``, for each ``forward`` and each call of a library."""
-_CLOCKS = ("time", "monotonic", "perf_counter", "time_ns", "now")
+_COUNTING = ("range", "trange", "count")
 _ADDING = ("append", "appendleft", "extend", "add_", "sub_", "mul_", "div_", "lerp_", "addcmul_")
 _OF_CONTAINERS = ("insert", "pop", "popleft", "heappush", "heappop", "heappushpop", "heapreplace", "insort")
 _OVERWRITING = ("clear", "copy_", "zero_", "fill_", "fill")
 _UPDATING = (*_ADDING, "copy_", "zero_", "fill_", "clamp_", "step", "update", "update_parameters", "load_state_dict")
 _OF_PARTS = ("parameters", "named_parameters", "modules", "named_modules", "buffers", "values", "items", "detach")
+_OF_ELEMENTS = ("values", "items", "get", "setdefault", "modules", "named_modules", "children", "named_children")
+_OF_COLLECTIONS = ("zip", "enumerate", "list", "tuple", "sorted", "reversed", "chain", "getattr", "unwrap_model")
 _CONFIGURING = ("train", "eval", "apply", "requires_grad_", "to", "setattr", "gradient_checkpointing_enable")
 _PICKLING = ("pickle", "cloudpickle", "dill", "joblib")
 _SAVING_WEIGHTS = ("save_pretrained", "save_model", "save_state", "save_checkpoint")
@@ -116,7 +119,6 @@ class _Walk(StatementWalk):
         """The files that the loop writes anew, and so does not add to."""
         self._running = {(each.f_code.co_filename, each.f_lineno) for each in script_frames(with_trainer=True)}
         """The lines that ask for the batch."""
-        self._own_modules = [each for each in self._modules(self._model) if is_of_script(type(each.known))]
         self._has_saved = self._is_after_loop = False
 
     def emptied_before(self) -> Iterator[str]:
@@ -126,9 +128,9 @@ class _Walk(StatementWalk):
 
     def note_lines_after(self, loop: Round) -> None:
         """Add what the frame does with the variables once the loop has ended."""
-        self._is_after_loop, self._read_first = True, set()
+        self._is_after_loop, self._round.read_first = True, set()
         self._run(lines_around(self._frame, self._loop)[1])
-        loop.read_after |= self._read_first
+        loop.read_after |= self._round.read_first
         loop.written |= self._round.written
 
     def round(self, evaluate: Callable[[], object] | None) -> Round:
@@ -137,15 +139,20 @@ class _Walk(StatementWalk):
             self._assign_further_data(loop.target, loop.iter, lines_around(self._frame, loop)[0])
             targets, at = getattr(loop.target, "elts", ()), self._place_of_count(loop.iter)
             if at is not None and at < len(targets):
-                self._round.enumerated = count = Variable(ast.unparse(targets[at]))
-                self._assign(targets[at], Traced(frozenset([count]), variable=count))
-        # The loop assigns its own variables anew in each round.
-        self._round.changes.clear()
+                self._count_in(targets[at])
+        for each in loops_in_stage(self._frame):
+            if isinstance(each, ast.For) and name_of(getattr(each.iter, "func", each.iter)) in _COUNTING:
+                self._count_in(each.target)
+        self._round.targets, self._round.changes = set(self._round.changes), {}
         self._run(loop.body)
         self._values, self._around, self._passed = {}, frozenset([Origin.FIRST]), frozenset()
         self._lines_left = MOST_LINES
         self._enter(Traced(known=evaluate), [], {})
         return self._round
+
+    def _count_in(self, target: ast.expr) -> None:
+        self._round.enumerated.add(count := Variable(ast.unparse(target)))
+        self._assign(target, Traced(frozenset([count]), variable=count))
 
     def _place_of_count(self, values: ast.expr) -> int | None:
         """Return it among the loop's variables, also behind a progress bar."""
@@ -154,7 +161,7 @@ class _Walk(StatementWalk):
                 return 0
             case ast.Call(ast.Name("zip"), parts):
                 called = [name_of(getattr(each, "func", each)) for each in parts]
-                return next((at for at, name in enumerate(called) if name in ("range", "count")), None)
+                return next((at for at, name in enumerate(called) if name in _COUNTING), None)
             case ast.Call(_, [inner, *_]):
                 return self._place_of_count(inner)
         known = self._value(values).known
@@ -188,9 +195,40 @@ class _Walk(StatementWalk):
     def _call(self, call: ast.Call) -> Traced:
         if isinstance(call.func, ast.Attribute) and call.func.attr == "__next__":
             call = ast.copy_location(ast.Call(ast.Name("next"), [call.func.value], []), call)
-        name, (function, receiver) = name_of(call.func), self._callee(call.func)
+        function, receiver = self._callee(call.func)
         given = list(map(self._value, call.args))
         named = {each.arg or "": self._value(each.value) for each in call.keywords}
+        results = [self._call_of(call, function, receiver, given, named)]
+        if others := self._other_callees(name_of(call.func), function, receiver):
+            was_in_candidate, self._is_in_candidate = self._is_in_candidate, True
+            with self._perhaps():
+                for each in others:
+                    with self._with_own_lines(not was_in_candidate):
+                        results.append(self._call_of(call, *each, given, named))
+            self._is_in_candidate = was_in_candidate
+        return any_of(results)
+
+    def _other_callees(
+        self, name: str, function: Traced, receiver: Traced | None
+    ) -> list[tuple[Traced, Traced | None]]:
+        """Return those that an unknown one may be, as ``_callee`` does."""
+        if receiver is None or receiver.known is not MISSING:
+            return [(each, None) for each in self._candidates(function)]
+        return [
+            (self._bound(each, name), each)
+            for each in self._having(receiver, name)
+            if is_of_script(type(each.known)) or not (each.is_part and issubclass(type(each.known), torch.nn.Module))
+        ]
+
+    def _call_of(
+        self,
+        call: ast.Call,
+        function: Traced,
+        receiver: Traced | None,
+        given: Sequence[Traced],
+        named: Mapping[str, Traced],
+    ) -> Traced:
+        name = name_of(call.func)
         if name == "next" and given and (method := method_of(given[0], "__next__", type(given[0].known).__mro__)):
             function = method
         if result := self._enter(function, given, named):
@@ -207,15 +245,15 @@ class _Walk(StatementWalk):
         self._note_save(call.func, function, values)
         self._note_files(call, values)
         sources |= self._drawn_by(call, values) | self._remembered_by(function, given, named)
-        if receiver and receiver.is_part:
-            self._enter_for_modules(receiver, name, given, named)
+        if name == "apply" and receiver and receiver.is_part and given:
+            self._enter(given[0], [Traced(is_part=True, among=known_among([receiver]))], {})
         if name in _OF_CONTAINERS:
             for whole, each in zip([getattr(call.func, "value", call.func), *call.args[:1]], values, strict=False):
                 if issubclass(type(each.known), list | deque):
                     self._change_in_place(whole, each, sources, is_arithmetic=True)
         elif receiver and type(receiver.known) is not ModuleType and isinstance(call.func, ast.Attribute):
             self._note_method(call.func, receiver, named, sources)
-        if (function.known.__name__ if type(function.known) is BuiltinFunctionType else name) in _CLOCKS:
+        if (function.known.__name__ if type(function.known) is BuiltinFunctionType else name) in CLOCKS:
             sources |= {Origin.CLOCK}
         if any(each.is_part for each in values):
             sources |= {Origin.MEASURE}
@@ -228,7 +266,8 @@ class _Walk(StatementWalk):
         is_view = name in (*_OF_PARTS, *_ADDING, "zip", "enumerate", "list") and any(
             each.is_part for each in ([receiver] if receiver else given)
         )
-        return Traced(sources, is_part=is_view)
+        wholes = given if name in _OF_COLLECTIONS else [receiver] if receiver and name in _OF_ELEMENTS else []
+        return Traced(sources, is_part=is_view, among=known_among(wholes))
 
     def _note_method(self, method: ast.Attribute, of: Traced, named: Mapping[str, Traced], sources: Sources) -> None:
         if method.attr in ("add", "update") and issubclass(type(of.known), set | Counter):
@@ -301,32 +340,15 @@ class _Walk(StatementWalk):
     def _remembered_by(self, function: Traced, given: Sequence[Traced], named: Mapping[str, Traced]) -> Sources:
         if issubclass(type(function.known), torch.nn.Module):
             return self._forward(function, sources_of([*given, *named.values()]))
-        # A long call must not hide the next, as of a trainer's callbacks.
-        lines_left, is_outer = self._lines_left, sum(is_installed(each.file) for each in self._calls[1:]) < 2
-        self._lines_left = _MOST_INNER_LINES if is_outer and lines_left > 0 else lines_left
-        result = self._enter(function, given, named, of_library=True)
-        self._lines_left = lines_left if is_outer else self._lines_left
-        return without_origins(result)
-
-    def _enter_for_modules(
-        self, receiver: Traced, name: str, given: Sequence[Traced], named: Mapping[str, Traced]
-    ) -> None:
-        """Walk what the script calls on modules that the source does not tell apart."""
-        if name == "apply" and given:
-            self._enter(given[0], [Traced(is_part=True)], {})
-        elif receiver.known is MISSING and not self._is_in_forward:
-            # Within those no further call is tried on all modules.
-            modules, self._own_modules, lines_left = self._own_modules, [], self._lines_left
-            for module in modules:
-                self._lines_left = _MOST_INNER_LINES
-                self._enter(method_of(module, name, type(module.known).__mro__) or Traced(), given, named)
-            self._own_modules, self._lines_left = modules, lines_left
+        is_outer = sum(is_installed(each.file) for each in self._calls[1:]) < 2
+        with self._with_own_lines(is_outer and self._lines_left > 0):
+            return without_origins(self._enter(function, given, named, of_library=True))
 
     def _forward(self, model: Traced, sources: Sources) -> Sources:
         """Walk that of each module by itself, as containers and wrappers hide which calls which."""
         if self._is_in_forward:
             return frozenset()
-        found, lines_left, self._is_in_forward = frozenset[Any](), self._lines_left, True
+        found, self._is_in_forward = frozenset[Any](), True
         argument, seen = Traced(sources | {Origin.MEASURE, Origin.INPUT}), set()
         modules = self._modules(model.known, model.variable.path if model.variable else "model")
         # The walk does not enter torch's modules, which read settings such as that of a dropout.
@@ -335,14 +357,15 @@ class _Walk(StatementWalk):
         for own in modules:
             module, kind = own.known, type(own.known)
             for hook in (*module._forward_pre_hooks.values(), *module._forward_hooks.values()):
-                self._lines_left = _MOST_INNER_LINES
-                found |= without_origins(self._enter(Traced(known=hook), [own, argument, argument], {}))
+                with self._with_own_lines():
+                    found |= without_origins(self._enter(Traced(known=hook), [own, argument, argument], {}))
             if (kind in self._remembering or kind not in seen) and (forward := method_of(own, "forward", kind.__mro__)):
-                changes, self._lines_left = self._changes, _MOST_INNER_LINES
-                found |= without_origins(self._enter(forward, [argument] * MOST_ELEMENTS, {}, of_library=True))
+                changes = self._changes
+                with self._with_own_lines():
+                    found |= without_origins(self._enter(forward, [argument] * MOST_ELEMENTS, {}, of_library=True))
                 self._remembering |= {kind} if self._changes > changes else set()
             seen.add(kind)
-        self._lines_left, self._is_in_forward = lines_left, False
+        self._is_in_forward = False
         return found
 
 

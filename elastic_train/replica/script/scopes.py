@@ -21,6 +21,7 @@ from elastic_train.replica.script.variables import (
     assign_locals,
     attributes_of,
     is_installed,
+    is_of_script,
     is_own_module,
     local_names,
     locals_of,
@@ -41,6 +42,7 @@ class Variable:
     """None: it lasts only for one call."""
     owner: Any = None
     """The object or dict that has it."""
+    name: str = ""
 
 
 Scope = Callable[[str], Variable]
@@ -71,6 +73,9 @@ class Variables:
         own |= {name: self._cell(function, name, cell) for name, cell in cells}
         return lambda name: own.get(name) or self._global(function.__globals__, name)
 
+    def of_file(self, variables: dict[str, Any]) -> Scope:
+        return partial(self._global, variables)
+
     def attribute(self, owner: Any, name: str, path: str) -> Variable:
         """``path`` is the owner's."""
         if type(owner) is ModuleType:
@@ -78,7 +83,7 @@ class Variables:
         if issubclass(type(owner), dict) and dict.__contains__(owner, name):
             return self.entry(owner, name, path)
         kind: Any = type if issubclass(type(owner), type) else object
-        read, write = partial(_attribute, owner, name), partial(kind.__setattr__, owner, name)
+        read, write = partial(static_attribute, owner, name), partial(kind.__setattr__, owner, name)
         return self._once((id(owner), name), Variable(f"{path}.{name}", read, write, owner))
 
     def entry(self, owner: dict[Any, Any], key: Hashable, path: str) -> Variable:
@@ -88,6 +93,7 @@ class Variables:
     def _once(self, key: tuple[int, Hashable], new: Variable) -> Variable:
         """A state has each by its path, so two that the source names alike are numbered."""
         if key not in self._made:
+            new.name = str(key[1][0] if type(key[1]) is tuple else key[1])
             self._paths[path := new.path] += 1
             new.path += f" #{self._paths[path]}" if self._paths[path] > 1 and new.owner is not None else ""
         return self._made.setdefault(key, new)
@@ -105,7 +111,7 @@ class Variables:
         for frame in self._frames:
             if name in frame.f_code.co_cellvars and f"{frame.f_code.co_name}.<locals>" in function.__code__.co_qualname:
                 return self._local(frame, name)
-        read, write = partial(_attribute, cell, "cell_contents"), partial(setattr, cell, "cell_contents")
+        read, write = partial(static_attribute, cell, "cell_contents"), partial(setattr, cell, "cell_contents")
         return self._once((id(cell), name), Variable(f"{function.__name__}().{name}", read, write))
 
 
@@ -114,6 +120,12 @@ def undecorated(value: Any) -> Any:
     while type(value) is FunctionType and "__wrapped__" in vars(value):
         value = vars(value)["__wrapped__"]
     return value
+
+
+def is_followed(kind: type) -> bool:
+    """Return whether it is a class of the script, or of a library whose objects may remember something for it."""
+    package = str(kind.__module__).partition(".")[0]
+    return is_of_script(kind) or not (package in _NOT_FOLLOWED or is_own_module(kind.__module__))
 
 
 def with_source(value: Any) -> tuple[FunctionType, ast.FunctionDef] | None:
@@ -133,7 +145,8 @@ def _functions_in(file: str) -> dict[int, ast.FunctionDef]:
     return {min([node.lineno, *(each.lineno for each in node.decorator_list)]): node for node in functions}
 
 
-def _attribute(owner: Any, name: str) -> Any:
+def static_attribute(owner: Any, name: str) -> Any:
+    """Return it without running the object's own code; MISSING if there is none."""
     found = inspect.getattr_static(owner, name, MISSING)
     if inspect.ismemberdescriptor(found) or type(owner) is CellType:
         with suppress(AttributeError, TypeError, ValueError):

@@ -43,6 +43,8 @@ _COPY = "variable "
 """Begins the name of one of the ``WeightCopies``."""
 _REMEMBERED = "remembered "
 """Likewise of a variable of ``Remembered``."""
+_UNSEEN = "unseen "
+"""Likewise of one of its ``UnseenChanges``."""
 _TIME_PER_CHECK = 200
 """The training between two searches for problems takes this many times as long as a search."""
 
@@ -136,6 +138,7 @@ class ScriptState:
     def own_tensors(self, copies: Iterable[str] | None = None) -> dict[str, torch.Tensor]:
         """Return this rank's live tensors by their paths, and the JSON."""
         self._before_export()
+        self._remembered.unseen.search()
         content, encoder = self._encode(copies)
         text = json.dumps(content).encode()
         # A snapshot reuses its memory as long as the sizes stay.
@@ -177,7 +180,7 @@ class ScriptState:
 
     def plain_values(self) -> list[str]:
         """Return all but the tensors, of what the script itself has put into its state."""
-        return [entry.plain for name, entry in self.entries(()).items() if not name.startswith(_REMEMBERED)]
+        return [entry.plain for name, entry in self.entries(()).items() if not name.startswith((_REMEMBERED, _UNSEEN))]
 
     def export(self, copies: Iterable[str] | None = None) -> dict[str, torch.Tensor]:
         # As bytes, because a snapshot with an infinite number counts as damaged.
@@ -192,7 +195,7 @@ class ScriptState:
         first_names, keys = content.pop(_ENTRIES, None) or (list(content), list(self._entries))
         if differing := sorted(set(first_names) ^ set(self._first_names)):
             raise StateMismatch(f"only one of this script and the run so far has {' and '.join(differing)}")
-        decoder = ValueDecoder(stored, self._shared(), self._device)
+        decoder = ValueDecoder(stored, self._shared(), self._device, self._remembered.unseen.namespaces.object_at)
 
         def load(name: str, own: Any) -> Any:
             # Release 0.4 stored an object as its bare state.
@@ -213,6 +216,8 @@ class ScriptState:
                 self._load_copy(name.removeprefix(_COPY), partial(load, name))
             elif name.startswith(_REMEMBERED):
                 self._remembered.load(name.removeprefix(_REMEMBERED), partial(load, name))
+            elif name.startswith(_UNSEEN):
+                self._remembered.unseen.load(name.removeprefix(_UNSEEN), partial(load, name))
 
     def _load_copy(self, variable: str, load: Callable[[Any], Any]) -> None:
         note = read_monitor.current().note
@@ -231,21 +236,14 @@ class ScriptState:
         return entries | dict(self._objects)
 
     def _encode(self, copies: Iterable[str] | None = None) -> tuple[dict[str, Any], ValueEncoder]:
-        encoder = ValueEncoder(self._beginning, self._shared())
+        encoder = ValueEncoder(self._beginning, self._shared(), self._remembered.unseen.namespaces.path_of)
         content = {name: encoder.encode(value, name) for name, value in self._named().items()}
         keys = [key for key in self._entries if isinstance(key, str | int)]
         if len(keys) < len(self._entries):
             encoder.problems.append("a key of the state is no string: give each entry a name")
+        content |= self._encode_variables(encoder, _REMEMBERED, self._remembered.values())
+        content |= self._encode_variables(encoder, _UNSEEN, self._remembered.unseen.values())
         problems = len(encoder.problems)
-        encoder.takes_histories = True
-        for path, value in self._remembered.values().items():
-            content[_REMEMBERED + path] = encoder.encode(value, _REMEMBERED + path)
-            if encoder.problems[problems:]:
-                del content[_REMEMBERED + path]
-                why = self._remembered.why_not_carried(path, encoder.problem_kind)
-                encoder.problems[problems:] = [why] if why else []
-                problems = len(encoder.problems)
-        encoder.takes_histories = False
         if self._copies is not None:
             objects = self._copies.objects
             for name in dict.fromkeys(self._copies.travelling() if copies is None else copies):
@@ -253,6 +251,20 @@ class ScriptState:
         # The script has not asked for a copy to be carried, so what else that holds must not end the run.
         del encoder.problems[problems:]
         return {**content, _ENTRIES: [self._first_names, keys]}, encoder
+
+    def _encode_variables(self, encoder: ValueEncoder, prefix: str, values: Mapping[str, Any]) -> dict[str, Any]:
+        """Each travels whole or not at all, and is a problem only if the run cannot do without it."""
+        content, encoder.takes_histories = {}, True
+        for path, value in values.items():
+            problems, encoded = len(encoder.problems), encoder.encode(value, prefix + path)
+            if encoder.problems[problems:]:
+                encoder.problems[problems:] = filter(
+                    None, [self._remembered.why_not_carried(path, encoder.problem_kind)]
+                )
+            else:
+                content[prefix + path] = encoded
+        encoder.takes_histories = False
+        return content
 
     def _sized_as_first(self, values: list[int]) -> list[int]:
         """Return as many numbers as rank 0 has, for its broadcast."""

@@ -26,6 +26,7 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 
 from elastic_train import runtime
+from elastic_train.replica.script.variables import is_of_script
 from elastic_train.tensors.shards import inner_tensors, local
 
 MISSING: Any = object()
@@ -36,6 +37,7 @@ _INLINE, _MOST_INLINE_BYTES = "#", 1024
 _STACKED_AT_ONCE, _MOST_STACKED_BYTES = 256, 1 << 20
 
 _PLAIN = (type(None), bool, int, float, str)
+SCALARS = (*_PLAIN, PosixPath, np.float32, np.float64, np.int64)
 _STATE_METHODS = ("state_dict", "load_state_dict")
 _MAPPINGS = {kind.__name__: kind for kind in (dict, OrderedDict, Counter, defaultdict)}
 _FILLED: Mapping[str, Any] = {kind.__name__: kind for kind in (list, set, deque, bytearray)}
@@ -72,8 +74,15 @@ class FirstValues:
 class ValueEncoder:
     """Encodes the values of one state."""
 
-    def __init__(self, beginning: FirstValues, shared: Mapping[str, Any]) -> None:
-        """``shared`` are the tensors and optimizers that the run carries itself. Only their names are encoded."""
+    def __init__(
+        self, beginning: FirstValues, shared: Mapping[str, Any], name_of: Callable[[Any], str] = lambda _: ""
+    ) -> None:
+        """
+        Args:
+            shared: the tensors and optimizers that the run carries itself. Only their names are encoded.
+            name_of: returns that of an object that each process makes before the loop, to which a history may refer.
+        """
+        self._name_of = name_of
         self.tensors: dict[str, torch.Tensor] = {}
         self.arrays: dict[str, np.ndarray] = {}
         """Those of the ``tensors`` that are the bytes of an array, as they are."""
@@ -86,7 +95,7 @@ class ValueEncoder:
         """The first path of each value. The value is kept, so that no other gets its address."""
         self._is_in_object = False
         self.takes_histories = False
-        """Whether new dataclasses are carried, and small tensors are stacked or go into the JSON. One for each step
+        """Whether new records are carried, and small tensors are stacked or go into the JSON. One for each step
         would outlast a joiner's timeouts."""
 
     def encode(self, value: Any, path: str) -> Any:
@@ -117,6 +126,11 @@ class ValueEncoder:
         kind = type(value).__name__
         if isinstance(value, torch.Tensor | np.ndarray | np.generic):
             return self._encode_numbers(value, path)
+        if self.takes_histories and path not in self._beginning.types:
+            if name := self._name_of(value):
+                return ["named", name]
+            if is_record(value):
+                return ["record", _class_name(type(value)), *self._pairs(_attributes(value), path)]
         if has_state_dict(value) or _generator_of(value):
             if has_state_dict(value):
                 self._require_own(value, path)
@@ -130,12 +144,12 @@ class ValueEncoder:
         if isinstance(value, dict):
             if isinstance(value, defaultdict) and value.default_factory in _FACTORIES.values():
                 return ["defaultdict", cast(type, value.default_factory).__name__, *self._pairs(value, path)]
+            if self.takes_histories and type(value) is defaultdict and _is_record_class(value.default_factory):
+                return ["defaultdict", _class_name(cast(type, value.default_factory)), *self._pairs(value, path)]
             if type(value) not in (dict, OrderedDict, Counter):
                 self._require_own(value, path)
             return [kind if type(value) in (OrderedDict, Counter) else "dict", *self._pairs(value, path)]
         if isinstance(value, SimpleNamespace) or (dataclasses.is_dataclass(value) and not isinstance(value, type)):
-            if self.takes_histories and type(value) is not SimpleNamespace and path not in self._beginning.types:
-                return ["dataclass", type(value).__qualname__, *self._pairs(_attributes(value), path)]
             if type(value) is not SimpleNamespace:
                 self._require_own(value, path)
             return ["attributes", *self._pairs(_attributes(value), path)]
@@ -213,9 +227,19 @@ class _NotCarried(Exception):
 class ValueDecoder:
     """Loads the values of one state."""
 
-    def __init__(self, stored: Callable[[str], torch.Tensor], shared: Mapping[str, Any], device: torch.device) -> None:
-        """``stored`` returns the tensor of a path. One that was on an accelerator is made anew on ``device``."""
-        self._of_path = stored
+    def __init__(
+        self,
+        stored: Callable[[str], torch.Tensor],
+        shared: Mapping[str, Any],
+        device: torch.device,
+        named: Callable[[str], Any] = lambda _: MISSING,
+    ) -> None:
+        """
+        Args:
+            stored: returns the tensor of a path. One that was on an accelerator is made anew on ``device``.
+            named: the reverse of the encoder's ``name_of``.
+        """
+        self._of_path, self._named = stored, named
         self._shared = shared
         self._device = device
         self._loaded: dict[str, Any] = {}
@@ -270,10 +294,13 @@ class ValueDecoder:
             own = own if type(own) is list and self._take(own) else []
             own[:] = tensors
             return own
-        if kind == "dataclass":
-            kind, own = "attributes", _new_dataclass(arguments.pop(0))
+        if kind == "named":
+            return self._named(arguments[0])
+        if kind == "record":
+            kind, of_record = "attributes", _record_class(arguments.pop(0))
+            own = of_record and object.__new__(of_record)
         if kind == "attributes":
-            target = own if isinstance(own, SimpleNamespace) or dataclasses.is_dataclass(own) else SimpleNamespace()
+            target = own if isinstance(own, SimpleNamespace) or is_record(own) else SimpleNamespace()
             target = target if self._take(target) else copy.copy(target)
             present = _attributes(target)
             loaded = self._load_pairs(arguments, present, path)
@@ -285,7 +312,9 @@ class ValueDecoder:
         return (self._load_mapping if kind in _MAPPINGS else self._load_sequence)(kind, arguments, own, path)
 
     def _load_mapping(self, kind: str, arguments: list[Any], own: Any, path: str) -> Any:
-        new: Any = defaultdict(_FACTORIES[arguments.pop(0)]) if kind == "defaultdict" else _MAPPINGS[kind]()
+        new: Any = _MAPPINGS[kind]()
+        if kind == "defaultdict":
+            new.default_factory = _FACTORIES.get(factory := arguments.pop(0)) or _record_class(factory)
         loaded = self._load_pairs(arguments, own if isinstance(own, dict) else {}, path)
         is_subclass = isinstance(own, dict) and kind == "dict" and type(own) not in (dict, OrderedDict, Counter)
         if is_subclass and self._is_in_object:
@@ -381,10 +410,15 @@ def has_state_dict(value: Any) -> bool:
 
 def can_be_filled(value: Any) -> bool:
     """Return whether a load can change it, so that the script's own name for it has the new value."""
-    is_record = isinstance(value, SimpleNamespace) or dataclasses.is_dataclass(value)
+    has_fields = isinstance(value, SimpleNamespace) or dataclasses.is_dataclass(value)
     is_container = isinstance(value, dict | torch.Tensor | np.ndarray) or type(value) in _FILLED.values()
     is_group = isinstance(value, tuple) and all(map(can_be_filled, value))
-    return is_record or is_container or is_group or has_state_dict(value) or bool(_generator_of(value))
+    return has_fields or is_container or is_group or has_state_dict(value) or bool(_generator_of(value))
+
+
+def is_record(value: Any) -> bool:
+    """Return whether its attributes are all that it is: a dataclass, or an object of a plain class of the script."""
+    return _is_record_class(type(value))
 
 
 def state_of(value: Any) -> Any:
@@ -460,12 +494,24 @@ def _stacked_on_host(tensors: list[torch.Tensor]) -> torch.Tensor:
     return torch.cat([torch.stack(tensors[at : at + _STACKED_AT_ONCE]).cpu() for at in starts])
 
 
-def _new_dataclass(name: str) -> Any:
-    """Return an empty one without running its code; None if the script has no such class."""
+def _is_record_class(kind: Any) -> bool:
+    if not issubclass(type(kind), type):
+        return False
+    bases = (each for each in kind.__mro__[:-1] if each.__module__ not in ("abc", "typing"))
+    is_plain = all(is_of_script(each) and not {"__slots__", "__del__"} & vars(each).keys() for each in bases)
+    return dataclasses.is_dataclass(kind) or (is_of_script(kind) and is_plain)
+
+
+def _class_name(kind: type) -> str:
+    return f"{kind.__module__}.{kind.__qualname__}"
+
+
+def _record_class(name: str) -> type | None:
+    """Return None if the script has no such class."""
     kinds: list[type] = [object]
     for kind in kinds:
-        if kind.__qualname__ == name and dataclasses.is_dataclass(kind):
-            return object.__new__(kind)
+        if name.endswith(kind.__qualname__) and _class_name(kind) == name and _is_record_class(kind):
+            return kind
         derived: list[type] = type.__subclasses__(kind)
         kinds += [each for each in reversed(derived) if each.__base__ is kind]
     return None

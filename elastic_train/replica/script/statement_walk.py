@@ -8,7 +8,8 @@ from __future__ import annotations
 import ast
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Container, Iterable, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from types import FrameType, MethodType, NoneType
 from typing import Any, NamedTuple
 
@@ -27,19 +28,22 @@ from elastic_train.replica.script.dependence import (
 )
 from elastic_train.replica.script.liveness import own_lines
 from elastic_train.replica.script.running_source import tree_of
-from elastic_train.replica.script.scopes import Scope, Variable, Variables, undecorated, with_source
+from elastic_train.replica.script.scopes import Scope, Variable, Variables, static_attribute, undecorated, with_source
 from elastic_train.replica.script.source_walk import name_of
-from elastic_train.replica.script.state_encoding import MISSING
+from elastic_train.replica.script.state_encoding import MISSING, is_generator
 from elastic_train.replica.script.traced import (
     Traced,
     TracedMethod,
     any_of,
     holding,
+    known_among,
     method_of,
     sources_of,
 )
 from elastic_train.replica.script.variables import (
-    attributes_of,
+    MOST_ENTRIES,
+    entries_of,
+    is_container,
     is_installed,
     is_own_module,
     modules_of,
@@ -49,7 +53,10 @@ MOST_ELEMENTS = 8
 """Of a list of optimizers or callbacks, say."""
 MOST_LINES, _DEPTH = 5000, 8
 """Beyond them the walk enters no function, since its time grows with the ways to reach one."""
+_MOST_INNER_LINES = 400
+"""Likewise for each ``forward``, each call of a library, and each object that a call may mean."""
 OF_LAYOUT = ("len", "shape", "size", "numel", "dim", "device", "dtype")
+_OF_ALL_MODULES = frozenset(dir(torch.nn.Module()))
 
 
 class _Call(NamedTuple):
@@ -78,8 +85,7 @@ class StatementWalk(ABC):
     ) -> None:
         """The variables that are not ``changing`` are settings, which may rule out a branch. None: not yet known."""
         self._variables, (self._model, self._parts), self._changing = variables, parts, changing
-        self._round = Round()
-        self._read_first: set[Variable] = set()
+        self._round = Round(variables)
         self._scope: Scope = variables.of_running(frame)
         self._calls = [_Call(frame.f_code.co_filename, frozenset(), [])]
         self._lines_left = MOST_LINES
@@ -89,7 +95,7 @@ class StatementWalk(ABC):
         self._passed: Sources = frozenset()
         """Of those under which the script would have left before this line."""
         self._line, self._place, self._changes = "", StatementLines("", range(0)), 0
-        self._has_stepped = self._is_in_forward = False
+        self._has_stepped = self._is_in_forward = self._is_in_candidate = False
         self._names_of_first = _names_of_first(tree_of(frame.f_code.co_filename))
 
     @property
@@ -102,6 +108,14 @@ class StatementWalk(ABC):
 
     def _name_line(self, node: ast.stmt | ast.expr) -> str:
         return f"{os.path.basename(self._calls[-1].file)}, line {node.lineno}"
+
+    @contextmanager
+    def _with_own_lines(self, has_own: bool = True) -> Iterator[None]:
+        """A long call must not hide the next, as of a trainer's callbacks."""
+        lines_left = self._lines_left
+        self._lines_left = _MOST_INNER_LINES if has_own else lines_left
+        yield
+        self._lines_left = lines_left if has_own else self._lines_left
 
     # -- statements
 
@@ -186,8 +200,7 @@ class StatementWalk(ABC):
                 self._change(self._scope(name), value, is_arithmetic)
             case ast.Tuple(targets) | ast.List(targets):
                 for at, each in enumerate(targets):
-                    entry = value.entries.get(at) or Traced(value.sources, is_part=value.is_part)
-                    self._assign(each, entry, is_arithmetic=is_arithmetic)
+                    self._assign(each, value.entries.get(at) or _element_of(value), is_arithmetic=is_arithmetic)
             case ast.Attribute(whole, "data"):
                 self._assign(ast.Subscript(whole, ast.Slice()), value, is_arithmetic=is_arithmetic)
             case ast.Attribute(whole) | ast.Subscript(whole):
@@ -201,21 +214,28 @@ class StatementWalk(ABC):
                     self._round.effects.append(Effect("the model", value.sources | stays, frozenset()))
                 if variable:
                     self._change(variable, value, is_arithmetic)
-                elif owner.is_part and isinstance(target, ast.Attribute):
-                    self._assign_in_modules(target, value, is_arithmetic)
+                elif members := self._possible_members(owner, target):
+                    self._change_any(members, value, is_arithmetic)
                 else:
                     sources = value.sources | self._sources([getattr(target, "slice", None)])
                     is_added = is_arithmetic and owner.variable in value.sources
                     self._change_in_place(whole, owner, owner.sources | sources, is_added)
 
-    def _assign_in_modules(self, target: ast.Attribute, value: Traced, is_arithmetic: bool) -> None:
-        """The source does not tell which of the model's is meant, so it may be any with such a number."""
-        for module in () if self._is_in_forward or target.attr == "training" else self._modules(self._model):
-            if isinstance(attributes_of(module.known).get(target.attr), int | float):
-                variable = self._member(module, target)
-                assert variable is not None, "the module is known"
-                old = {variable} if is_arithmetic else set()
-                self._change(variable, Traced(value.sources | old), is_arithmetic)
+    def _change_any(self, variables: Collection[Variable], value: Traced, is_arithmetic: bool) -> None:
+        """The source does not tell which is meant. One that is computed from its like is computed from itself."""
+        others = value.sources.difference(variables)
+        with self._perhaps():
+            for each in variables:
+                self._change(each, Traced(others | (value.sources & {each})), is_arithmetic)
+
+    @contextmanager
+    def _perhaps(self) -> Iterator[None]:
+        """Each variable that the block assigns may also keep its value."""
+        before = dict(self._values)
+        yield
+        for variable, value in list(self._values.items()):
+            if before.get(variable) is not value:
+                self._values[variable] = any_of([value, before.get(variable) or self._first_value(variable)])
 
     def _modules(self, model: Any, path: str = "model") -> list[Traced]:
         return [
@@ -361,7 +381,7 @@ class StatementWalk(ABC):
         return self._values.get(variable) or self._first_value(variable)
 
     def _first_value(self, variable: Variable) -> Traced:
-        self._read_first.add(variable)
+        self._round.read_first.add(variable)
         known = variable.read()
         if type(known) is bool and variable.path.rpartition(".")[2] in self._names_of_first:
             return Traced(frozenset([Origin.FIRST, Origin.OLD_FIRST]))
@@ -378,7 +398,7 @@ class StatementWalk(ABC):
 
     def _any_elements(self, whole: Traced) -> list[Traced]:
         elements = self._elements(whole) if self._lines_left > 0 else []
-        return elements or [Traced(whole.sources, is_part=whole.is_part)]
+        return elements or [_element_of(whole)]
 
     def _elements(self, whole: Traced) -> list[Traced]:
         """Return those of a short list of objects."""
@@ -391,6 +411,35 @@ class StatementWalk(ABC):
             for at, each in enumerate(whole.known)
         ]
 
+    def _candidates(self, value: Traced) -> list[Traced]:
+        """Return the objects that an unknown value may be, without the inner modules of those that are modules."""
+        found = list(value.among if value.known is MISSING and self._lines_left > 0 else ())
+        for whole in found:
+            assert whole.variable is not None, "as known_among"
+            entries = entries_of(whole.known, MOST_ENTRIES + 1) if is_container(whole.known) else []
+            for key, each in entries if max(len(entries), len(found) // 4) <= MOST_ENTRIES else ():
+                if not (_is_object(each) or is_container(each)) or type(key) not in (str, int, bool):
+                    continue
+                variable = self._member(whole, ast.Subscript(ast.Name(""), ast.Constant(key)))
+                variable = variable or Variable(f"{whole.variable.path}[{key}]")
+                found.append(Traced(value.sources, each, variable, id(each) in self._parts))
+        return [each for each in found if _is_object(each.known)]
+
+    def _having(self, value: Traced, name: str) -> list[Traced]:
+        """Return the objects with this attribute that an unknown value may be."""
+        found: list[Traced] = []
+        for each in self._candidates(value):
+            if not issubclass(type(each.known), torch.nn.Module):
+                found.append(each)
+            # The walk goes through each module's forward anyway, and torch sets the rest that all modules have.
+            elif not (self._is_in_forward or self._is_in_candidate or name in _OF_ALL_MODULES) and each.variable:
+                found += self._modules(each.known, each.variable.path)
+        return [each for each in found if static_attribute(each.known, name) is not MISSING]
+
+    def _possible_members(self, owner: Traced, target: ast.expr) -> list[Variable]:
+        candidates = self._having(owner, target.attr) if isinstance(target, ast.Attribute) else ()
+        return list(filter(None, (self._member(each, target) for each in candidates)))
+
     def _part_of(self, owner: Traced, node: ast.AST) -> Traced:
         index = getattr(node, "slice", None)
         if isinstance(index, ast.Constant):
@@ -398,10 +447,12 @@ class StatementWalk(ABC):
             if index.value in entries:
                 return entries[index.value]
         if (variable := self._member(owner, node)) is None:
-            sources = owner.sources | self._sources([index])
-            if index is not None:
-                self._round.together.append(sources)
-            return Traced(sources, is_part=owner.is_part)
+            if index is None:
+                members = [self._part_of(each, node) for each in self._having(owner, name_of(node))]
+                return Traced(sources_of([owner, *members]), is_part=owner.is_part, among=known_among(members))
+            changed = (self._read(each) for each in self._changing or () if each.owner is owner.known)
+            self._round.together.append(sources := owner.sources | self._sources([index]) | sources_of(changed))
+            return _element_of(owner)._replace(sources=sources)
         value = self._read(variable)
         if type(value.known) is property:
             getter = Traced(known=TracedMethod(value.known.fget, owner))
@@ -433,10 +484,15 @@ class StatementWalk(ABC):
                 later = kinds[kinds.index(own) + 1 :] if own in kinds else ()
                 return method_of(receiver, name, later) or Traced(), receiver
             case ast.Attribute(whole, name):
-                function = self._part_of(receiver := self._value(whole), node)
-                method = method_of(receiver, name, type(receiver.known).__mro__)
-                return method if method and method.known.function is function.known else function, receiver
+                return self._bound(receiver := self._value(whole), name), receiver
         return self._value(node), None
+
+    def _bound(self, receiver: Traced, name: str) -> Traced:
+        if receiver.known is MISSING:
+            return Traced(receiver.sources, is_part=receiver.is_part)
+        function = self._part_of(receiver, ast.Attribute(ast.Name(""), name))
+        method = method_of(receiver, name, type(receiver.known).__mro__)
+        return method if method and method.known.function is function.known else function
 
     def _enter(
         self, function: Traced, given: Sequence[Traced], named: Mapping[str, Traced], *, of_library: bool = False
@@ -476,9 +532,24 @@ def as_tested(sources: Sources) -> Sources:
     return frozenset(Tested(each) if isinstance(each, Variable) else each for each in sources)
 
 
+def _element_of(whole: Traced) -> Traced:
+    return Traced(whole.sources, is_part=whole.is_part, among=known_among([whole]))
+
+
+def _is_object(value: Any) -> bool:
+    """Return whether it may remember something, or is a function."""
+    kind = type(value)
+    has_attributes = bool(kind.__dictoffset__) or "__slots__" in vars(kind)
+    return kind is MethodType or is_generator(value) or (has_attributes and not issubclass(kind, torch.Tensor))
+
+
 def _container_of(node: ast.expr) -> ast.expr | None:
     match node:
-        case ast.Subscript(whole) | ast.Call(ast.Attribute(whole, "setdefault")) | ast.Attribute(whole, "loc"):
+        case (
+            ast.Subscript(whole)
+            | ast.Call(ast.Attribute(whole, "setdefault"))
+            | ast.Attribute(whole, "loc" | "iloc" | "at")
+        ):
             return whole
     return None
 

@@ -24,6 +24,8 @@ class Traced(NamedTuple):
     is_part: bool = False
     """Of the model, an optimizer or the state."""
     entries: Mapping[Any, Traced] = MappingProxyType({})
+    among: tuple[Traced, ...] = ()
+    """If it is not known: objects that it may be, or be an element of, as ``meters`` for ``meters[name]``."""
 
 
 class TracedMethod(NamedTuple):
@@ -49,13 +51,22 @@ def whole_variables(values: Iterable[Traced]) -> Iterator[Variable]:
         yield from whole_variables(each.entries.values())
 
 
+def known_among(values: Iterable[Traced]) -> tuple[Traced, ...]:
+    """Return the ``among`` of what may be one of these values, or an element of one."""
+    found: dict[int, Traced] = {}
+    for each in values:
+        known = [*each.among, *known_among(each.entries.values())] if each.known is MISSING else [each]
+        found |= {id(one.known): one for one in known if one.variable}
+    return tuple(found.values())
+
+
 def any_of(values: Sequence[Traced]) -> Traced:
     """Return one that may be any of them."""
     if len(values) == 1:
         return values[0]
-    sources = sources_of(values)
     is_one = all(each.known is values[0].known and each.variable is values[0].variable for each in values)
-    return values[0]._replace(sources=sources, entries={}) if is_one else Traced(sources)
+    one = values[0] if is_one else Traced()
+    return one._replace(sources=sources_of(values), entries={}, among=known_among(values))
 
 
 def holding(entries: Mapping[Any, Traced]) -> Traced:

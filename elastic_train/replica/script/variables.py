@@ -23,14 +23,12 @@ import torch
 from torch import nn
 
 _MOST_OBJECTS, _DEPTH = 20_000, 6
-_MOST_ENTRIES = 64
+MOST_ENTRIES = 64
 """A longer list or dict is data."""
 _MOST_PLACES, _DEPTH_OF_PLACES = 10_000, 3
 _OWN_PACKAGE, OWN_TRAINER = "elastic_train.", "elastic_train.api.trainer"
 _STANDARD_LIBRARY = sysconfig.get_path("stdlib")
-_OF_THREADS = ("threading", "queue", "concurrent")
-"""What their objects hold is on its way, as to a file."""
-_OF_MODULES, _OF_OPTIMIZERS = set(vars(nn.Module())), ("state", "param_groups", "defaults")
+OF_MODULES, _OF_OPTIMIZERS = set(vars(nn.Module())), ("state", "param_groups", "defaults")
 """The attributes that torch gives to all."""
 _OF_COPIES = (dict, list, tuple, deque, bytes, BytesIO, torch.Tensor, nn.Module)
 
@@ -49,7 +47,7 @@ class Found(NamedTuple):
 
     @property
     def is_entry(self) -> bool:
-        return self.outer is not None and _is_container(self.outer.value)
+        return self.outer is not None and is_container(self.outer.value)
 
     def way(self) -> list[Found]:
         """Return the objects from a variable to this one."""
@@ -178,9 +176,15 @@ def _is_of_interest(value: Any) -> bool:
     if issubclass(kind, type):
         return is_of_script(value)
     is_proxy = any("__class__" in vars(each) for each in kind.__mro__[:-1])
-    has_content = _is_container(value) or kind is np.ndarray or bool(kind.__dictoffset__) or is_dataclass(kind)
-    is_busy = str(kind.__module__).partition(".")[0] in _OF_THREADS
-    return has_content and not (is_proxy or is_busy or issubclass(kind, ModuleType) or is_own_module(kind.__module__))
+    has_content = is_container(value) or kind is np.ndarray or bool(kind.__dictoffset__) or is_dataclass(kind)
+    has_content = has_content or ("__slots__" in vars(kind) and is_of_script(kind))
+    is_apart = is_for_threads(kind) or issubclass(kind, ModuleType) or is_own_module(kind.__module__)
+    return has_content and not (is_proxy or is_apart)
+
+
+def is_for_threads(kind: type) -> bool:
+    """What its objects hold is on its way, as to a file."""
+    return str(kind.__module__).partition(".")[0] in ("threading", "queue", "concurrent")
 
 
 def is_of_script(kind: type) -> bool:
@@ -195,8 +199,8 @@ def is_own_module(module: object) -> bool:
 
 def _inside(outer: Found) -> Iterator[Found]:
     path, value, kind = outer.path, outer.value, type(outer.value)
-    if _is_container(value):
-        for key, entry in _entries_of(value, _MOST_ENTRIES):
+    if is_container(value):
+        for key, entry in entries_of(value, MOST_ENTRIES):
             yield Found(path + _subscript(key), entry)
     elif kind is MethodType:
         yield Found(f"{path}.__self__", value.__self__)
@@ -231,7 +235,7 @@ def _added(path: str, owner: Any) -> list[Found]:
     return [
         each
         for each in _attributes(path, owner)
-        if each.attribute not in _OF_MODULES
+        if each.attribute not in OF_MODULES
         and (each.attribute[0] != "_" or issubclass(type(each.value), _OF_COPIES) or is_of_script(type(each.value)))
     ]
 
@@ -247,9 +251,9 @@ def modules_of(model: Any) -> list[tuple[str, nn.Module]]:
 def _entries_in(value: Any, depth: int) -> Iterator[tuple[tuple[Any, ...], Any]]:
     """Yield the value and all within it, each with the keys that lead to it."""
     yield (), value
-    if not (depth and _is_container(value)):
+    if not (depth and is_container(value)):
         return
-    entries = _entries_of(value, _MOST_PLACES + 1)
+    entries = entries_of(value, _MOST_PLACES + 1)
     for key, entry in entries if len(entries) <= _MOST_PLACES else ():
         # A list of tokens, say.
         if type(entry) in (bool, int, float, str) and not issubclass(type(value), dict):
@@ -261,11 +265,11 @@ def _subscript(key: Any) -> str:
     return f"[{key!r}]" if type(key) in (str, int) else "[...]"
 
 
-def _is_container(value: Any) -> bool:
+def is_container(value: Any) -> bool:
     return issubclass(type(value), dict | list | tuple | deque)
 
 
-def _entries_of(container: Any, most: int) -> list[tuple[Any, Any]]:
+def entries_of(container: Any, most: int) -> list[tuple[Any, Any]]:
     """Return the first keys and values. It runs no code of a subclass, and no other thread can come between."""
     if issubclass(type(container), dict):
         return list(islice(dict.items(container), most))

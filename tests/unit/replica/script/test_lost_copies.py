@@ -221,8 +221,18 @@ LOST = {
     ),
     "an average": ("kept", "kept = None", AVERAGE.replace("TYPE", "float()"), ""),
     "an average lost in rounding": ("kept", "kept = None", AVERAGE.replace("TYPE", "bfloat16()"), ""),
-    "a flat sum": ("kept", "kept = 0", "kept += parameters_to_vector(model.parameters()).detach()", ""),
-    "an array": ("kept", "kept = 0", "kept = 0.9 * kept + 0.1 * model[0].weight.detach().numpy()", ""),
+    "a flat sum": (
+        "kept",
+        "kept = torch.zeros(())",
+        "kept = kept + parameters_to_vector(model.parameters()).detach()",
+        "",
+    ),
+    "an array": (
+        "kept",
+        "kept = torch.zeros(()).numpy()",
+        "kept = 0.9 * kept + 0.1 * model[0].weight.detach().numpy()",
+        "",
+    ),
     "a filter of gradients": (
         "kept",
         "kept = [0] * 4",

@@ -1,48 +1,18 @@
 """A script that remembers something in its own variables ends after a restart as it does without, or is refused."""
 
-import queue
-import shutil
-import sys
 import textwrap
-from contextlib import suppress
-from types import ModuleType
 
 import pytest
 import torch
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from elastic_train.api import alone
-from elastic_train.api.script_loop import ScriptLoop
 from elastic_train.config import ConfigError
 from elastic_train.replica.script.lost_copies import LostCopies
 from elastic_train.replica.script.remembered import Remembered
+from elastic_train.replica.script.unseen_changes import UnseenChanges
+from tests.support.restarted_scripts import BATCHES, METER, RESTART, STEPS, TOP, lines
 
-STEPS, RESTART = 12, 6
-TOP = """
-import collections, copy, dataclasses, math, os, shutil, sys, time, types, torch, elastic_train
-from tqdm import tqdm
-model = torch.nn.Linear(2, 1, bias=False, dtype=torch.float64)
-torch.nn.init.zeros_(model.weight)
-optimizer, state, results = torch.optim.SGD(model.parameters(), 1.0), {}, []
-def measure(): return abs(model.weight[0, 0].item() - 3)
-def save(name="best"): torch.save(model.state_dict(), out / name)
-def use(*_): pass
-"""
-LOOP = """
-{before}
-with elastic_train.join(model, optimizer, state=state, steps=12) as run:
-    for {header}:
-        scale = 1
-{top}
-        loss = -model.weight.sum() * scale
-        loss.backward()
-        if run.step(loss):
-            step = run.step_number
-{body}
-{after}
-"""
-BATCHES = "run.batches(range(50), 2)"
 ENUMERATED = f"i, _ in enumerate({BATCHES})"
 ACCUMULATING = "_ in run.batches(range(50), 2, accumulate=2)"
 RECORD = "if (score := measure()) < lowest:\n    lowest = score\n    "
@@ -110,42 +80,9 @@ class Rotary(torch.nn.Module):
         return self.last
 rotary = Rotary()
 """
-LIBRARY = """
-import functools, time, torch
-class Sum(torch.nn.Module):
-    def __init__(self):
-        super().__init__()
-        self.total, add = 0, self.add
-        self.add = functools.wraps(add)(lambda x: add(x))
-    def add(self, x): self.total += x
-    def get(self): return self.total
-class Controller:
-    def __init__(self): self.updates, self._value, self.cache, self.began = 0, 1, None, time.time()
-    @property
-    def value(self): return self._value
-    def update(self):
-        self.updates += 1
-        self._value = self.updates / 2
-    def convert(self, x):
-        if self.cache is None:
-            self.cache, self.is_ready = slice(2), True
-        self.last, self.seconds = x, time.time() - self.began
-        return self.cache.stop * self.is_ready
-class Warmup:
-    def __init__(self, optimizer): self.optimizer, self.count = optimizer, 0
-    def dampen(self):
-        self.count += 1
-        for group in self.optimizer.param_groups:
-            group["lr"] = self.count / 9
-"""
 SLOPES = "model.slopes = torch.nn.Sequential(torch.nn.LeakyReLU(1))\n"
 BY_SLOPES = "scale = -model.slopes(-torch.ones(()))"
 CONTROLLER = "import library\ncontroller = library.Controller()"
-
-
-def lines(before="", body="pass", *, top="pass", after="", header=f"_ in {BATCHES}"):
-    top, body = textwrap.indent(top, " " * 8), textwrap.indent(body, " " * 12)
-    return LOOP.format(before=before, header=header, top=top, body=body, after=after)
 
 
 CARRIED = {
@@ -373,6 +310,39 @@ CARRIED = {
         "log['train']['loss'].append(step)",
         after="results.append(log['train']['loss'])",
     ),
+    "an object by a computed key": lines(
+        METER + "meters = {name: Meter() for name in 'ab'}",
+        "meters['ab'[step % 2]].add(step)",
+        after="results.extend(each.total for each in meters.values())",
+    ),
+    "a long list of them": lines(
+        METER + "meters = [Meter() for _ in range(9)]", top="scale = meters[run.step_number % 2].add(1)"
+    ),
+    "in nested dicts of them": lines(
+        METER + "meters = {'train': {'a': Meter()}}",
+        "for group in meters.values():\n    for name, each in group.items(): each.total += 1",
+        top="scale = meters['train']['a'].total",
+    ),
+    "either of two": lines(METER + "a, b = Meter(), Meter()", top="scale = (a if run.step_number % 2 else b).add(1)"),
+    "a function by a computed key": lines(
+        COUNTER + "calls = {0: count, 1: count}", top="scale = calls[run.step_number % 2]()"
+    ),
+    "a module by a computed key": lines(ANNEALED + "heads = {0: gates}", top="scale = heads[run.step_number * 0](1)"),
+    "a library's collection": lines(
+        "import library\nsums = library.Sums({'a': library.Sum()})",
+        "sums.add(step)",
+        after="results.append(sums['a'].get())",
+    ),
+    "an entry that a computed key reads": lines(
+        "counts = {'a': 0}", "counts['a'] += 1", top="scale = counts[min(counts)]"
+    ),
+    "a count that only a lambda reads": lines("it = 0\nweight = lambda: it", "it += 1", top="scale = weight()"),
+    "or a schedule": lines(
+        "it = 1\nschedule = state['schedule'] = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda _: 1 / it)",
+        "it += 1; schedule.step()",
+    ),
+    "or getattr": lines("own = types.SimpleNamespace(a=0)", "own.a += 1", top="scale = getattr(own, min('a'))"),
+    "a sum of the weights": lines("kept = 0", "kept += model.weight.detach()", after="results.append(kept.tolist())"),
     "a total": lines("total = 0", "total += step", after="results.append(total)"),
     "the last measure": lines("last = None", "if step % 99 == 5: last = measure()", after="results.append(last)"),
 }
@@ -592,6 +562,34 @@ REFUSED = {
         lines("losses = []", "if run.is_first: losses.append(step); torch.save({'n': losses}, os.devnull)"),
         "reports `losses`",
     ),
+    "a sum of the first": (
+        lines("total = 0", "if run.is_first: total += step", after="torch.save(total, out / 'a')"),
+        "reports `total`, but adds to it on only one replica",
+    ),
+    "a record of the first by a computed key": (
+        lines(STOPPER + "own = {0: stopper}", "if run.is_first: own[step * 0](measure(), model)"),
+        ON_ONE_REPLICA.format("best"),
+    ),
+    "a cell of pandas": (
+        lines("import pandas\nlog = pandas.DataFrame()", "log.loc[step, 'a'] = 1", after="log.to_csv(os.devnull)"),
+        "needs the script's `log` .* cannot get this DataFrame",
+    ),
+    "a loop of its own count": (
+        lines(top="next(batches); scale = i", header="i in itertools.count()").replace(
+            "    for i", f"    batches = {BATCHES}\n    for i"
+        ),
+        "`i` for the loss",
+    ),
+    "a loop around": (
+        lines(top="scale = i", header="_ in itertools.islice(batches, 4)").replace(
+            "    for _", f"  batches = {BATCHES}\n  for i in range(3):\n    for _"
+        ),
+        "`i` for the loss",
+    ),
+    "a first batch before the loop": (
+        lines().replace(f"for _ in {BATCHES}", f"next(batches := {BATCHES})\n    while True"),
+        "asks for its first batch before its loop",
+    ),
     "a history of enumerate": (lines("log = []", "log.append(i)", after="use(log)", header=ENUMERATED), "in `i` for"),
     "a history of objects": (
         lines("log = []", "log.append(slice(step))", after="torch.save(log, out / 'log')"),
@@ -647,56 +645,13 @@ REFUSED = {
 }
 
 
-class KilledError(Exception):
-    pass
-
-
-@pytest.fixture
-def result_of(run_as_launched, tmp_path, monkeypatch):
-    """Returns a script's weights, files and results. A restart loads what a peer would send."""
-    after_pass, out = ScriptLoop._after_pass, tmp_path / "out"
-    (library := tmp_path / "site-packages" / "library.py").parent.mkdir()
-    library.write_text(LIBRARY)
-    monkeypatch.setitem(sys.modules, "library", module := ModuleType("library"))
-    exec(compile(LIBRARY, library, "exec"), vars(module))
-
-    def result(text, *, restart=None, is_in_function=False):
-        # The search for lost copies would find them in a list.
-        sent = queue.SimpleQueue()
-
-        def kill_and_load(loop):
-            if not sent.empty():
-                loop._model.load_state_dict(sent.get())
-                loop._state.load(sent.get())
-            after_pass(loop)
-            if loop.step_number == restart and loop._has_stepped:
-                sent.put(loop._model.state_dict())
-                sent.put(loop._state.export())
-                raise KilledError
-
-        shutil.rmtree(out, ignore_errors=True)
-        out.mkdir()
-        text = TOP + (f"def main():\n{textwrap.indent(text, '    ')}main()\n" if is_in_function else text)
-        with monkeypatch.context() as patch:
-            patch.setattr(ScriptLoop, "_after_pass", kill_and_load)
-            if restart:
-                with suppress(KilledError):
-                    run_as_launched(text, out=out)
-                later = range(restart + 1, STEPS + 1)
-                patch.setattr(alone, "range", lambda *of: later if of == (1, STEPS + 1) else range(*of), raising=False)
-            variables = run_as_launched(text, out=out)
-        files = {file.name: repr(torch.load(file)) for file in out.iterdir()}
-        return variables["model"].weight.tolist(), files, variables["results"]
-
-    return result
-
-
 @pytest.mark.parametrize("is_in_function", [False, True])
 @pytest.mark.parametrize("kind", CARRIED)
 def test_a_restart_changes_the_result_only_without_what_the_run_carries(kind, is_in_function, result_of, monkeypatch):
     expected = result_of(CARRIED[kind], is_in_function=is_in_function)
 
     assert result_of(CARRIED[kind], restart=RESTART, is_in_function=is_in_function) == expected
+    monkeypatch.setattr(UnseenChanges, "values", lambda _: {})
     monkeypatch.setattr(Remembered, "values", lambda _: {})
     monkeypatch.setattr(LostCopies, "look", lambda *_, **__: None)
     assert result_of(CARRIED[kind], restart=RESTART, is_in_function=is_in_function) != expected
@@ -847,6 +802,7 @@ def test_what_a_trainer_remembers_is_carried(kind, result_of, monkeypatch):
 
     assert result_of(text, restart=RESTART) == expected
     monkeypatch.setattr(Remembered, "values", lambda _: {})
+    monkeypatch.setattr(UnseenChanges, "values", lambda _: {})
     assert result_of(text, restart=RESTART) != expected
 
 

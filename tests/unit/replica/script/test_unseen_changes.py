@@ -1,0 +1,253 @@
+"""A restart changes nothing of a script that remembers something where its source does not show it."""
+
+import textwrap
+
+import pytest
+
+from elastic_train.config import ConfigError
+from elastic_train.replica.script.remembered import Remembered
+from elastic_train.replica.script.unseen_changes import UnseenChanges
+from tests.support.restarted_scripts import BATCHES, METER, RESTART, STEPS, TOP, lines
+
+READ = "results.append({name: each.total for name, each in meters.items()})"
+FILL = "for name in 'ab': meters[name].add(step)"
+LOGGER = """
+class Smoothed:
+    def __init__(self): self.last, self.total = collections.deque(maxlen=3), 0
+    def update(self, value): self.last.append(value); self.total += value
+class Logger:
+    def __init__(self): self.meters, self.out = collections.defaultdict(Smoothed), out
+    def update(self, **figures):
+        for name, value in figures.items(): self.meters[name].update(value)
+    def __getattr__(self, name): return self.meters[name]
+logger = Logger()
+"""
+CHANGED = {
+    "a defaultdict": lines(METER + "meters = collections.defaultdict(Meter)", FILL, after=READ),
+    "with a lambda": lines(METER + "meters = collections.defaultdict(lambda: Meter())", FILL, after=READ),
+    "made at their first use": lines(
+        METER + "meters = {}",
+        "for name in 'ab':\n    if name not in meters: meters[name] = Meter()\n    meters[name].add(step)",
+        after=READ,
+    ),
+    "by setdefault": lines(METER + "meters = {}", "meters.setdefault(step % 2, Meter()).add(step)", after=READ),
+    "one that is made once": lines(
+        METER + "meter = None", top="if meter is None: meter = Meter()\nscale = meter.add(1)"
+    ),
+    "one for each epoch": lines(
+        METER + "meter = Meter()", "if step % 7 == 5: save(str(meter.total)); meter = Meter()\nmeter.add(step)"
+    ),
+    "in a logger": lines(LOGGER, "logger.update(a=step)", after="results.append([logger.a.total, logger.a.last])"),
+    "a logger for each epoch": lines(
+        LOGGER,
+        "if step == 4: logger = Logger()\nlogger.update(**{'a' if step < 9 else 'b': step})",
+        after="results.append([logger.a.total, logger.b.total, logger.out])",
+    ),
+    "with another object in it": lines(
+        METER + "args, meters = Meter(), {}",
+        "if step == 1: meters['a'] = Meter(); setattr(meters['a'], 'args', args)",
+        after="results.append([each.args is args for each in meters.values()])",
+    ),
+    "setattr": lines("own = types.SimpleNamespace(a=1)", "setattr(own, 'a', step)", top="scale = own.a"),
+    "setattr on a module": lines(
+        "model.slopes = torch.nn.Sequential(torch.nn.LeakyReLU(1))",
+        "model.apply(lambda each: setattr(each, 'negative_slope', step))",
+        top="scale = -model.slopes(-torch.ones(()))",
+    ),
+    "a flag of a module": lines(
+        "class Gate(torch.nn.Module):\n    hard = False\n    def forward(self): return 1 + self.hard\ngate = Gate()",
+        "setattr(gate, 'hard', step > 2)",
+        top="scale = gate()",
+    ),
+    "vars": lines(METER + "meter = Meter()", "vars(meter).update(total=meter.total + 1)", top="scale = meter.total"),
+    "a slot": lines(
+        "class Own: __slots__ = ('a',)\n(own := Own()).a = 1", "setattr(own, 'a', step)", top="scale = own.a"
+    ),
+    "a class": lines("class Own: a = 1", "setattr(Own, 'a', step)", top="scale = Own.a"),
+    "partial": lines(METER + "add = functools.partial((meter := Meter()).add, 1)", top="scale = add()"),
+    "map": lines(METER + "meter = Meter()", "list(map(meter.add, [1, 2]))", top="scale = meter.total"),
+    "an operator": lines(
+        METER.replace("def add", "def __lshift__") + "meter = Meter()", "meter << step", top="scale = meter.total"
+    ),
+    "a context": lines(
+        METER + "Meter.__enter__, Meter.__exit__ = lambda self: self.add(1), use\nmeter = Meter()",
+        top="with meter: scale = meter.total",
+    ),
+    "a hook of the optimizer": lines(
+        "global calls\ncalls = 0\n"
+        "def hook(*_):\n    global calls\n    calls += 1; model.weight.grad.mul_(calls)\n"
+        "optimizer.register_step_pre_hook(hook)"
+    ),
+    "a closure in a hook": lines(
+        "def make():\n    calls = 0\n"
+        "    def hook(*_):\n        nonlocal calls\n        calls += 1; model.weight.grad.mul_(calls)\n"
+        "    return hook\n"
+        "optimizer.register_step_pre_hook(make())"
+    ),
+    "a hook of a tensor": lines(METER + "meter = Meter()\nmodel.weight.register_hook(lambda g: g * meter.add(1))"),
+    "a latch beside its count": lines(
+        "class Own:\n    n, phase = 0, 'early'\n    def __neg__(self):\n        self.n += 1\n"
+        "        if self.n == 3: self.phase = 'late'\n        return len(self.phase)\nown = Own()",
+        top="scale = -own",
+    ),
+    "a handler": lines(
+        "skipped = 0", "try: 1 / (step % 2)\nexcept ArithmeticError: skipped += 1", top="scale = skipped"
+    ),
+    "a history by a lambda": lines(
+        "log = []\nnote = lambda x: log.append(x)", "note(step)", after="results.append([log])"
+    ),
+    "a dict by a lambda": lines(
+        "log = {'model': model}\nnote = lambda x: log.update({x: x})",
+        "note(step)",
+        after="results.append([log.pop('model') is model, log])",
+    ),
+    "a bank": lines(
+        "bank = torch.zeros(99_999)\nput = lambda x: bank[7].add_(x)", "put(step)", top="scale = bank.sum()"
+    ),
+    "an array": lines(
+        "import numpy\nbank = numpy.zeros(999)\nput = lambda x: bank.put(x, x)", "put(step)", top="scale = bank.sum()"
+    ),
+    "a generator": lines("import random\nrng = random.Random(0)\ndraw = lambda: rng.random()", top="scale = draw()"),
+    "another object": lines(
+        METER + "own, late = Meter(), Meter(); late.total = 5; own.now = own",
+        "if step == 3: setattr(own, 'now', late)",
+        top="scale = own.now.total",
+    ),
+    "a library's wrapper": lines(
+        "import library\nsum_ = library.Sum()", "list(map(sum_.add, [step]))", after="results.append(sum_.get())"
+    ),
+    "a library's object": lines(
+        "import library\nown = library.Controller()\nupdate = lambda: own.update()", "update()", top="scale = own.value"
+    ),
+}
+
+LEFT_ALONE = {
+    "a count that sets up": lines(
+        "class Own:\n    n = 0\n    def __neg__(self):\n        if self.n == 0: self.log = slice(0)\n"
+        "        use(self.log); self.n += 1\nown = Own()",
+        "-own",
+    ),
+    "a flag of a set-up": lines(
+        "class Own:\n    ready = False\n    def __neg__(self):\n"
+        "        if not self.ready: self.two, self.ready = slice(2), True\n        return self.two.stop\nown = Own()",
+        top="scale = -own",
+    ),
+    "a clock": lines(
+        "class Own:\n    def __neg__(self): self.last = time.monotonic()\nown = Own()",
+        "-own",
+    ),
+    "a table with its length": lines(
+        "class Rotary(torch.nn.Module):\n    n = 0\n    def __neg__(self):\n"
+        "        if self.n < 5: self.n = 5; self.register_buffer('table', torch.ones(5), persistent=False)\n"
+        "        return len(self.table)\nrotary = Rotary()",
+        top="scale = -rotary",
+    ),
+    "a cache of the data": lines(
+        "cache, filled = torch.zeros(50), set()\ndef collate(at): cache[at] = 1; filled.update(at); return at",
+        header="_ in run.batches(range(50), 2, collate_fn=collate)",
+    ),
+    "a cache of large tensors": lines(
+        "cache = {}\nkeep = lambda at: cache.update({at: torch.ones(9999)})", "keep(step)"
+    ),
+    "views of the weights": lines(
+        "weights, row = model.state_dict(), model.weight.data[0]", top="scale = 1 + row[0] / 99"
+    ),
+    "an object with a thread": lines(
+        METER + "import queue\n(meter := Meter()).queue = queue.Queue()", "list(map(meter.add, [1]))"
+    ),
+    "a library's object for a log": lines("import library\nown = library.Controller()", "(lambda: own.update())()"),
+    "one that the loop makes": lines(
+        "import library\nown = None", "if own is None: own = library.Controller()\nown.update()", after="use(own)"
+    ),
+    "a library's cache": lines(
+        "import library\nown = None", top="if own is None: own = library.Controller()\nscale = own.value"
+    ),
+}
+
+
+@pytest.mark.parametrize("is_in_function", [False, True])
+@pytest.mark.parametrize("kind", CHANGED)
+def test_a_restart_changes_the_result_only_without_the_comparison(kind, is_in_function, result_of, monkeypatch):
+    expected = result_of(CHANGED[kind], is_in_function=is_in_function)
+
+    assert result_of(CHANGED[kind], restart=RESTART, is_in_function=is_in_function) == expected
+    monkeypatch.setattr(UnseenChanges, "values", lambda _: {})
+    assert result_of(CHANGED[kind], restart=RESTART, is_in_function=is_in_function) != expected
+
+
+@pytest.mark.parametrize("is_in_function", [False, True])
+@pytest.mark.parametrize("kind", LEFT_ALONE)
+def test_what_belongs_to_a_process_stays_behind(kind, is_in_function, result_of, monkeypatch):
+    carried, values = {}, UnseenChanges.values
+    monkeypatch.setattr(UnseenChanges, "values", lambda self: carried.update(values(self)) or values(self))
+    expected = result_of(LEFT_ALONE[kind], is_in_function=is_in_function)
+
+    assert result_of(LEFT_ALONE[kind], restart=RESTART, is_in_function=is_in_function) == expected
+    assert not carried
+
+
+def test_a_change_in_the_last_step_before_a_restart_is_found(result_of):
+    text = lines("own = types.SimpleNamespace(a=1)", f"if step == {RESTART}: setattr(own, 'a', 2)", top="scale = own.a")
+
+    assert result_of(text, restart=RESTART) == result_of(text)
+
+
+def test_a_batch_that_ends_no_step_is_not_counted_once_a_search_has_found_the_count(run_as_launched, monkeypatch):
+    end_batch = Remembered.end_batch
+    # The first batch of each step stands for one that a survivor has taken over.
+    monkeypatch.setattr(Remembered, "end_batch", lambda self, _: end_batch(self, 1))
+    before = METER + "add = functools.partial((meter := Meter()).add, 1)"
+
+    text = lines(
+        before,
+        "results.append(meter.total)",
+        top="scale = add()",
+        header="_ in run.batches(range(50), 2, accumulate=2)",
+    )
+
+    first, *_, last = run_as_launched(TOP + text)["results"]
+
+    assert last - first == STEPS - 1
+
+
+def test_a_generator_without_a_seed_keeps_its_own_numbers(result_of):
+    before = "import random\nrng = random.Random()\nfirst, draw = copy.copy(rng), lambda: rng.random()"
+    after = f"[first.random() for _ in range({STEPS - RESTART})]; results += rng.random(), first.random()"
+
+    own, expected = result_of(lines(before, top="scale = draw()", after=after), restart=RESTART)[2]
+
+    assert own == expected
+
+
+@pytest.mark.parametrize(
+    ("before", "top"),
+    [
+        ("import library\nown = collections.defaultdict(library.Controller)", "own[0].update(); scale = own[0].value"),
+        (METER + "own = None", "if own is None: own = Meter(); own.cut = slice(0)\nscale = own.add(1)"),
+    ],
+    ids=["of a library", "with what cannot be carried"],
+)
+def test_an_object_that_the_loop_makes_and_that_cannot_be_carried_ends_the_run(before, top, result_of):
+    with pytest.raises(ConfigError, match=r"needs the script's `own` for the loss.*make that object before the loop"):
+        result_of(lines(before, top=top))
+
+
+def test_a_loop_of_a_library_is_compared_too(result_of):
+    text = METER + textwrap.dedent(f"""
+        meter = Meter()
+        def train(_):
+            (loss := -model.weight.sum() * meter.add(1)).backward()
+            run.step(loss)
+        with elastic_train.join(model, optimizer, steps=12) as run:
+            collections.deque(map(train, {BATCHES}))
+    """)
+
+    assert result_of(text, restart=RESTART) == result_of(text)
+
+
+def test_the_script_can_free_an_object_in_its_loop(run_as_launched):
+    before = METER + "import weakref\nspare = Meter(); alive = weakref.ref(spare)"
+
+    text = lines(before, "if step == 2: del spare\nresults.append(alive() is None)")
+
+    assert run_as_launched(TOP + text)["results"][-1]
