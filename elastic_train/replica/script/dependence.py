@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import IO, Any, NamedTuple
 
-from elastic_train.replica.script.scopes import Variable, Variables
+from elastic_train.replica.script.scopes import Variable
 
 SAVES = "the weights that it saves"
 """``Effect.what`` of a save."""
@@ -93,7 +93,6 @@ class Effect(NamedTuple):
 class Round:
     """What the script does for one batch."""
 
-    variables: Variables = field(default_factory=Variables)
     changes: dict[Variable, list[Assignment]] = field(default_factory=dict)
     effects: list[Effect] = field(default_factory=list)
     together: list[Sources] = field(default_factory=list)
@@ -110,6 +109,8 @@ class Round:
     """The conditions of what it does to the model and no state has, such as ``model.apply``."""
     written: set[Variable] = field(default_factory=set)
     """Those that it writes whole into a file, or from which the lines after the loop write one."""
+    logged: set[Variable] = field(default_factory=set)
+    """All from which it writes something into a file."""
     read_first: set[Variable] = field(default_factory=set)
     """Those that it may read before it assigns them."""
     read_after: set[Variable] = field(default_factory=set)

@@ -8,7 +8,8 @@ import gc
 import io
 import os
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import PosixPath
 from typing import IO, Any
 
 from elastic_train.replica.script.running_source import having
@@ -41,17 +42,40 @@ def is_of_process(path: str) -> bool:
     return bool(re.search(rf"\d{{3}}|\b{os.getpid()}\b", name)) and not having(name, files)
 
 
-def emptied_paths(lines: Iterable[ast.stmt]) -> Iterator[ast.expr]:
-    """Yield those that the lines open with "w" for certain, or whenever the run starts or is resumed."""
+def certain_lines(lines: Iterable[ast.stmt]) -> Iterator[ast.Expr | ast.Assign]:
+    """Yield those that run for certain, or whenever the run starts or is resumed."""
     for line in lines:
         match line:
             case ast.If(ast.Name() | ast.Attribute() | ast.Compare() as test) if _OF_FIRST.search(ast.unparse(test)):
-                yield from emptied_paths(line.body)
+                yield from certain_lines(line.body)
+            case ast.If() if any(isinstance(each, ast.Return) for each in ast.walk(line)):
+                return
             case ast.With(items, body):
-                yield from emptied_paths([*(ast.Expr(each.context_expr) for each in items), *body])
+                yield from certain_lines([*(ast.Expr(each.context_expr) for each in items), *body])
             case ast.Expr(value) | ast.Assign(_, value) if not isinstance(value, ast.IfExp):
-                calls = (each for each in ast.walk(value) if isinstance(each, ast.Call))
-                yield from filter(None, (opened_path(each, "w") for each in calls))
+                yield line
+
+
+def path_text(node: ast.expr, value_of: Callable[[ast.expr], Any]) -> str:
+    """Return the path that it computes from known values; empty if it has any other."""
+    join: Callable[[list[str]], str] = "".join
+    match node:
+        case ast.BinOp(left, ast.Div() | ast.Add() as operator, right):
+            parts, join = [left, right], _joined if isinstance(operator, ast.Div) else join
+        case ast.Call(function, [_, *_] as parts) if ast.unparse(function).endswith(("path.join", "Path")):
+            join = _joined
+        case ast.JoinedStr(parts):
+            pass
+        case ast.FormattedValue(part, -1, None):
+            parts = [part]
+        case _:
+            return str(known) if type(known := value_of(node)) in (str, PosixPath) else ""
+    texts = [path_text(each, value_of) for each in parts]
+    return join(texts) if all(texts) else ""
+
+
+def _joined(parts: list[str]) -> str:
+    return os.path.join(*parts)
 
 
 def opened_path(call: ast.Call, mode: str) -> ast.expr | None:

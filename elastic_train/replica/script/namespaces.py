@@ -18,7 +18,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from elastic_train.replica.script.scopes import Scope, Variables, is_followed, static_attribute
+from elastic_train.replica.script.scopes import Scope, Variables, static_attribute
 from elastic_train.replica.script.state_encoding import MISSING, SCALARS, is_generator, state_of
 from elastic_train.replica.script.variables import (
     MOST_ENTRIES,
@@ -26,6 +26,7 @@ from elastic_train.replica.script.variables import (
     Found,
     attributes_of,
     is_container,
+    is_followed,
     is_for_threads,
     is_installed,
     is_of_script,
@@ -43,16 +44,14 @@ _Contents = tuple[Mapping[str, Any], Scope]
 class Namespaces:
     """Those that are there before the loop, by paths that are the same in each process."""
 
-    def __init__(
-        self, variables: Variables, objects: Iterable[Found], used: Container[int], carried: Container[int]
-    ) -> None:
+    def __init__(self, objects: Iterable[Found], used: Container[int], carried: Container[int]) -> None:
         """
         Args:
             objects: all that the script's variables lead to.
             used: the ids of those that the result depends on. Any other of a library is left out.
             carried: the ids of the objects and the memory of the tensors that travel anyway.
         """
-        self._variables, self._carried = variables, carried
+        self._variables, self._carried = Variables(), carried
         self._objects: dict[str, Callable[[], Any]] = {}
         self._paths: dict[int, str] = {}
         self._contents: dict[str, Callable[[], _Contents]] = {}

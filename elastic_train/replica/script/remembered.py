@@ -195,7 +195,7 @@ class _Choice:
         for effect in sorted(loop.effects, key=lambda each: each.what == SAVES):
             self._follow(effect.occasions, effect.what, lasts=True)
             self._follow(effect.data, effect.what, lasts=False)
-        self.uses = dict.fromkeys(sorted(loop.written, key=lambda each: each.path), REPORTS) | self.uses
+        self.uses = dict.fromkeys(sorted(loop.written | loop.logged, key=lambda each: each.path), REPORTS) | self.uses
         reported = [each for each in loop.changes if self.is_among(each, loop.written | loop.read_after)]
         self.histories = [each for each in reported if self._is_history(each) and each not in self.needed]
         for history in self.histories:
@@ -208,7 +208,8 @@ class _Choice:
                 self.needed.setdefault(each, REPORTS)
         # The lines after the loop may choose a file by a record.
         records = [each for each in self._changes if self._is_record(each) and not self._is_of_library(each)]
-        leading = [*self.needed, *records, *filter(self._is_figure, reported), *filter(self._is_free, self._changes)]
+        free = [each for each in self._changes if self._is_free(each, reported)]
+        leading = [*self.needed, *records, *filter(self._is_figure, reported), *free]
         leading = [each for each in leading if not self.travels(each)]
         for variable, what in list(self.needed.items()):
             for other in self._companions(variable) if variable in leading else ():
@@ -446,11 +447,14 @@ class _Choice:
             is_sum and self._is_of_first(variable) and not (self._is_guard(variable) or self._is_of_library(variable))
         )
 
-    def _is_free(self, variable: Variable) -> bool:
+    def _is_free(self, variable: Variable, reported: Iterable[Variable]) -> bool:
         """Return whether it is a number that can travel without harm. A lambda or a hook may read it unseen."""
         if type(variable.read()) not in (int, float) or self._is_guard(variable) or self._is_of_first(variable):
             return False
-        if self._is_of_library(variable) and not isinstance(variable.owner, torch.nn.Module):
+        is_metric = isinstance(variable.owner, torch.nn.Module) or any(
+            each.owner is variable.owner for each in reported
+        )
+        if self._is_of_library(variable) and not is_metric:
             return False
         # It would spoil a printed rate or mean, whose other part stays behind.
         beside = frozenset[Any]().union(*(each for each in self._loop.together if variable in each))

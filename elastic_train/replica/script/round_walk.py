@@ -11,7 +11,6 @@ import os
 import shutil
 from collections import Counter, deque
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
-from pathlib import PurePath
 from types import BuiltinFunctionType, FrameType, GeneratorType, MethodType, ModuleType
 from typing import IO, Any
 
@@ -26,7 +25,14 @@ from elastic_train.replica.script.dependence import (
     Sources,
 )
 from elastic_train.replica.script.liveness import lines_around, loops_in_stage
-from elastic_train.replica.script.log_files import emptied_name, emptied_paths, file_of, is_of_process, opened_path
+from elastic_train.replica.script.log_files import (
+    certain_lines,
+    emptied_name,
+    file_of,
+    is_of_process,
+    opened_path,
+    path_text,
+)
 from elastic_train.replica.script.process_names import CLOCKS
 from elastic_train.replica.script.scopes import Variable, Variables
 from elastic_train.replica.script.source_walk import name_of
@@ -89,7 +95,7 @@ def follow_round(
     frames = script_frames(with_trainer=True)
     own = [each for each in frames[frames.index(frame) :] if not is_installed(each.f_code.co_filename)]
     around = [_Walk(variables, each, loop, parts, first) for each in own]
-    emptied = {name for each in around for name in each.emptied_before()}
+    emptied = {name for each in own for name in _WalkBefore(variables, each, loop, parts, first).emptied()}
     found = _Walk(variables, frame, loop, parts, first, emptied).round(evaluate)
     for each in around:
         each.note_lines_after(found)
@@ -109,7 +115,7 @@ class _Walk(StatementWalk):
         """
         Args:
             first: an earlier walk of the round, which has seen what changes.
-            emptied: as from ``emptied_before``.
+            emptied: as from ``_WalkBefore.emptied``.
         """
         super().__init__(variables, frame, parts, first._round.changes if first else None)
         self._frame, self._loop, self._emptied = frame, loop, emptied
@@ -120,11 +126,6 @@ class _Walk(StatementWalk):
         self._running = {(each.f_code.co_filename, each.f_lineno) for each in script_frames(with_trainer=True)}
         """The lines that ask for the batch."""
         self._has_saved = self._is_after_loop = False
-
-    def emptied_before(self) -> Iterator[str]:
-        """Yield the names of the paths that the frame has opened with "w" on its way to the loop."""
-        for path in emptied_paths(lines_around(self._frame, self._loop)[0]):
-            yield from self._names_of_path(path)
 
     def note_lines_after(self, loop: Round) -> None:
         """Add what the frame does with the variables once the loop has ended."""
@@ -305,6 +306,7 @@ class _Walk(StatementWalk):
             # In the loop a mean of the last entries, say, is only a line of a log.
             used = (each for each in sources_of(values) if isinstance(each, Variable))
             self._round.written.update(used if self._is_after_loop else whole_variables(values[1:]))
+            self._round.logged.update(each for each in sources_of(values[1:]) if isinstance(each, Variable))
         self._round.files.update(files)
         self._rewritten.update(files if name_of(call.func) in ("seek", "truncate") else ())
         names = [emptied_name(each) for each in files if each not in self._rewritten]
@@ -314,10 +316,10 @@ class _Walk(StatementWalk):
 
     def _names_of_path(self, path: ast.expr) -> list[str]:
         """Return its value if that is known, and its source within the frame; none for a process's own file."""
-        known, source = self._value(path).known, ast.unparse(path)
-        names = [os.path.abspath(known)] if type(known) is str or issubclass(type(known), PurePath) else []
+        text, source = path_text(path, lambda each: self._value(each).known), ast.unparse(path)
+        names = [os.path.abspath(text)] if text else []
         names += [f"{id(self._frame)} {source}"] if len(self._calls) == 1 else []
-        return [] if "getpid" in source or any(map(is_of_process, names[:1] if known is not MISSING else ())) else names
+        return [] if "getpid" in source or (text and is_of_process(text)) else names
 
     def _drawn_by(self, call: ast.Call, values: Sequence[Traced]) -> Sources:
         """Note the generators of random numbers that it advances. Return the mark of any other iterator."""
@@ -367,6 +369,40 @@ class _Walk(StatementWalk):
             seen.add(kind)
         self._is_in_forward = False
         return found
+
+
+class _WalkBefore(_Walk):
+    """Of the lines that have run already, so it assigns only the variables of calls that have ended."""
+
+    def emptied(self) -> list[str]:
+        """Return the names of the paths that the frame has opened with "w" on its way to the loop."""
+        self._names: list[str] = []
+        self._run(lines_around(self._frame, self._loop)[0])
+        return self._names
+
+    def _run(self, block: Sequence[ast.stmt]) -> bool:
+        for line in certain_lines(block):
+            self._lines_left -= 1
+            target = line.targets[0] if isinstance(line, ast.Assign) else None
+            made = self._value(target)
+            for call in (each for each in ast.walk(line) if isinstance(each, ast.Call)):
+                if path := opened_path(call, "w"):
+                    self._names += self._names_of_path(path)
+                function = self._callee(call.func)[0]
+                if function.known is type(made.known):
+                    function = method_of(made, "__init__", type(made.known).__mro__) or function
+                named = {each.arg or "": self._argument(each.value) for each in call.keywords}
+                self._enter(function, list(map(self._argument, call.args)), named)
+            if isinstance(target, ast.Name) and not self._scope(target.id).write:
+                self._assign(target, self._argument(line.value))
+        return True
+
+    def _call(self, call: ast.Call) -> Traced:
+        return Traced()
+
+    def _argument(self, node: ast.expr) -> Traced:
+        text = path_text(node, lambda each: self._value(each).known)
+        return Traced(known=text) if text else self._value(node)
 
 
 def _is_running(value: Any) -> bool:

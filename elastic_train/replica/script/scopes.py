@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import inspect
-import sys
 from collections import Counter
 from collections.abc import Callable, Hashable
 from contextlib import suppress
@@ -18,18 +17,15 @@ from torch import nn
 from elastic_train.replica.script.running_source import tree_of
 from elastic_train.replica.script.state_encoding import MISSING
 from elastic_train.replica.script.variables import (
+    NOT_FOLLOWED,
     assign_locals,
     attributes_of,
     is_installed,
-    is_of_script,
     is_own_module,
     local_names,
     locals_of,
     script_frames,
 )
-
-_NOT_FOLLOWED = {*sys.stdlib_module_names, "torch", "accelerate"}
-"""The run itself keeps what the last two remember."""
 
 
 @dataclass(eq=False)
@@ -42,6 +38,8 @@ class Variable:
     """None: it lasts only for one call."""
     owner: Any = None
     """The object or dict that has it."""
+    key: Hashable = None
+    """The same in each ``Variables``. It keeps no object alive."""
     name: str = ""
 
 
@@ -93,7 +91,7 @@ class Variables:
     def _once(self, key: tuple[int, Hashable], new: Variable) -> Variable:
         """A state has each by its path, so two that the source names alike are numbered."""
         if key not in self._made:
-            new.name = str(key[1][0] if type(key[1]) is tuple else key[1])
+            new.key, new.name = key, str(key[1][0] if type(key[1]) is tuple else key[1])
             self._paths[path := new.path] += 1
             new.path += f" #{self._paths[path]}" if self._paths[path] > 1 and new.owner is not None else ""
         return self._made.setdefault(key, new)
@@ -122,17 +120,11 @@ def undecorated(value: Any) -> Any:
     return value
 
 
-def is_followed(kind: type) -> bool:
-    """Return whether it is a class of the script, or of a library whose objects may remember something for it."""
-    package = str(kind.__module__).partition(".")[0]
-    return is_of_script(kind) or not (package in _NOT_FOLLOWED or is_own_module(kind.__module__))
-
-
 def with_source(value: Any) -> tuple[FunctionType, ast.FunctionDef] | None:
     """Return a function without its decorators, and its source; None unless it is the script's or a library's."""
     if type(value := undecorated(value)) is not FunctionType or is_own_module(value.__module__):
         return None
-    if is_installed(value.__code__.co_filename) and str(value.__module__).partition(".")[0] in _NOT_FOLLOWED:
+    if is_installed(value.__code__.co_filename) and str(value.__module__).partition(".")[0] in NOT_FOLLOWED:
         return None
     source = _functions_in(value.__code__.co_filename).get(value.__code__.co_firstlineno)
     return None if source is None else (value, source)

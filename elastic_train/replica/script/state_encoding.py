@@ -16,6 +16,8 @@ import weakref
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
 from datetime import date, datetime, timedelta
+from functools import lru_cache
+from itertools import filterfalse
 from pathlib import PosixPath
 from types import SimpleNamespace
 from typing import Any, cast
@@ -26,7 +28,8 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 
 from elastic_train import runtime
-from elastic_train.replica.script.variables import is_of_script
+from elastic_train.replica.script.running_source import files_with, having
+from elastic_train.replica.script.variables import is_followed, is_installed, is_of_script, script_frames
 from elastic_train.tensors.shards import inner_tensors, local
 
 MISSING: Any = object()
@@ -144,8 +147,9 @@ class ValueEncoder:
         if isinstance(value, dict):
             if isinstance(value, defaultdict) and value.default_factory in _FACTORIES.values():
                 return ["defaultdict", cast(type, value.default_factory).__name__, *self._pairs(value, path)]
-            if self.takes_histories and type(value) is defaultdict and _is_record_class(value.default_factory):
-                return ["defaultdict", _class_name(cast(type, value.default_factory)), *self._pairs(value, path)]
+            factory = value.default_factory if type(value) is defaultdict and self.takes_histories else None
+            if isinstance(factory, type) and _is_record_class(factory):
+                return ["defaultdict", _class_name(factory), *self._pairs(value, path)]
             if type(value) not in (dict, OrderedDict, Counter):
                 self._require_own(value, path)
             return [kind if type(value) in (OrderedDict, Counter) else "dict", *self._pairs(value, path)]
@@ -417,8 +421,9 @@ def can_be_filled(value: Any) -> bool:
 
 
 def is_record(value: Any) -> bool:
-    """Return whether its attributes are all that it is: a dataclass, or an object of a plain class of the script."""
-    return _is_record_class(type(value))
+    """Return whether its attributes are all that it is: a dataclass, or of a plain class that the script names."""
+    kind: type = type(value)
+    return _is_record_class(kind)
 
 
 def state_of(value: Any) -> Any:
@@ -494,12 +499,17 @@ def _stacked_on_host(tensors: list[torch.Tensor]) -> torch.Tensor:
     return torch.cat([torch.stack(tensors[at : at + _STACKED_AT_ONCE]).cpu() for at in starts])
 
 
-def _is_record_class(kind: Any) -> bool:
-    if not issubclass(type(kind), type):
-        return False
+@lru_cache(1024)
+def _is_record_class(kind: type) -> bool:
+    if dataclasses.is_dataclass(kind):
+        return True
     bases = (each for each in kind.__mro__[:-1] if each.__module__ not in ("abc", "typing"))
-    is_plain = all(is_of_script(each) and not {"__slots__", "__del__"} & vars(each).keys() for each in bases)
-    return dataclasses.is_dataclass(kind) or (is_of_script(kind) and is_plain)
+    is_plain = all(is_followed(each) and not {"__slots__", "__del__"} & vars(each).keys() for each in bases)
+    if not (is_plain and kind.__dictoffset__ and all("__new__" not in vars(each) for each in kind.__mro__[:-1])):
+        return False
+    # A checkpoint must not choose among all classes that are loaded.
+    files = files_with(object) | {each.f_code.co_filename for each in script_frames()}
+    return is_of_script(kind) or bool(having(kind.__name__, filterfalse(is_installed, files)))
 
 
 def _class_name(kind: type) -> str:

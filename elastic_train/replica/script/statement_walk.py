@@ -85,7 +85,7 @@ class StatementWalk(ABC):
     ) -> None:
         """The variables that are not ``changing`` are settings, which may rule out a branch. None: not yet known."""
         self._variables, (self._model, self._parts), self._changing = variables, parts, changing
-        self._round = Round(variables)
+        self._round = Round()
         self._scope: Scope = variables.of_running(frame)
         self._calls = [_Call(frame.f_code.co_filename, frozenset(), [])]
         self._lines_left = MOST_LINES

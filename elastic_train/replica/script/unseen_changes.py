@@ -19,11 +19,12 @@ from elastic_train import runtime
 from elastic_train.replica.script.dependence import Round
 from elastic_train.replica.script.namespaces import Namespaces, ends_of, members_of
 from elastic_train.replica.script.process_names import is_about_process
-from elastic_train.replica.script.scopes import Variable, is_followed
+from elastic_train.replica.script.scopes import Variable
 from elastic_train.replica.script.state_encoding import MISSING, SCALARS, is_generator, is_record
 from elastic_train.replica.script.variables import (
     Found,
     is_container,
+    is_followed,
     is_for_threads,
     is_of_script,
     modules_of,
@@ -49,17 +50,14 @@ class UnseenChanges:
             objects: as for ``Namespaces``, like ``carried``.
             uses: the variables that the result depends on, each with what does.
         """
-        self._loop, self._uses = loop, uses
-        roots = {each.path: each.read() for each in uses}
-        self._used = {id(each.value): each.way()[0].path for each in reached_from(roots, ())}
-        self._used |= {
-            id(inner): path
-            for path, each in roots.items()
-            if issubclass(type(each), nn.Module)
-            for _, inner in modules_of(each)
-        }
-        self._what = {each.path: what for each, what in uses.items()}
-        self.namespaces = Namespaces(loop.variables, objects, self._used, carried)
+        # Only keys and ids are kept, since the script may free a model in its loop.
+        self._targets, self._seen = {each.key for each in loop.targets}, {each.key for each in loop.changes}
+        self._seen_dicts = {id(each.owner) for each in loop.changes if is_container(each.owner)}
+        self._kept = {each.key for each in loop.read_first | loop.read_after}
+        """Those whose values outlast a round."""
+        self._uses = {each.key: what for each, what in uses.items()}
+        self._uses_of_objects = dict(_objects_in(uses))
+        self.namespaces = Namespaces(objects, self._uses_of_objects, carried)
         self._batches, self._next_at = 0, 0.0
         self._of_data: set[tuple[str, str]] = set()
         """What has changed while the first batch was read, as a tokenizer's cache does, or a thread's count."""
@@ -85,7 +83,7 @@ class UnseenChanges:
         for path, names in self.namespaces.changed() if self._batches else ():
             _, scope = self.namespaces.contents(path) or ({}, Variable)
             changed = {name: scope(name) for name in names if (path, name) not in self._of_data}
-            counts = any(each not in self._loop.changes and _is_number(each.read()) for each in changed.values())
+            counts = any(each.key not in self._seen and _is_number(each.read()) for each in changed.values())
             for name, variable in changed.items():
                 if self._must_travel(variable, counts):
                     self._add(path, name)
@@ -128,29 +126,28 @@ class UnseenChanges:
                 each for each in values if variable.owner is not None and type(values[each]) in (bool, int, float)
             ]
             own = {path + _IN + each: scope(each) for each in (name, *beside)}
-            self.sums |= {at: each for at, each in own.items() if each not in self._loop.changes}
+            self.sums |= {at: each for at, each in own.items() if each.key not in self._seen}
         return key
 
     def _must_travel(self, variable: Variable, has_count_beside: bool) -> bool:
-        value, loop = variable.read(), self._loop
-        if variable in loop.targets:
+        value = variable.read()
+        if variable.key in self._targets:
             return False
-        if variable in loop.changes or (is_container(value) and any(each.owner is value for each in loop.changes)):
+        if variable.key in self._seen or id(value) in self._seen_dicts:
             # The walk has decided on it, but could not enter the methods of an object that the loop makes.
-            is_kept = variable in loop.read_first or variable in loop.read_after
-            return is_kept and any(map(is_record, self._made_in(value))) and self._can_travel(value)
+            return variable.key in self._kept and any(map(is_record, self._made_in(value))) and self._can_travel(value)
         if not self._can_travel(value):
             return False
         if _is_number(value) or type(value) not in SCALARS:
             is_script_s = _is_of_script(variable) or type(value) is not dict
             return is_script_s and (bool(self._use_of(variable)) or not is_about_process(variable))
         # A flag may say that this process has set something up.
-        is_read = variable in self._uses or (has_count_beside and variable.owner is not None)
+        is_read = variable.key in self._uses or (has_count_beside and variable.owner is not None)
         return is_read and _is_of_script(variable) and not is_about_process(variable)
 
     def _use_of(self, variable: Variable) -> str:
         """Return what depends on it, or on its object."""
-        return self._uses.get(variable) or self._what.get(self._used.get(id(variable.owner), ""), "")
+        return self._uses.get(variable.key) or self._uses_of_objects.get(id(variable.owner), "")
 
     def _can_travel(self, value: Any, depth: int = 4, most_numbers: float = np.inf) -> bool:
         if type(value) in SCALARS or is_generator(value) or self.namespaces.path_of(value):
@@ -181,6 +178,14 @@ class UnseenChanges:
                 has_changed |= earlier() is each and numbers != before
                 self._made[id(each)] = weakref.ref(each), numbers
         return has_changed
+
+
+def _objects_in(uses: Mapping[Variable, str]) -> Iterator[tuple[int, str]]:
+    """Yield the id of each that these variables lead to, with what depends on it."""
+    by_path = {each.path: what for each, what in uses.items()}
+    for found in reached_from({each.path: each.read() for each in uses}, ()):
+        inner = modules_of(found.value) if issubclass(type(found.value), nn.Module) else [("", found.value)]
+        yield from ((id(each), by_path[found.way()[0].path]) for _, each in inner)
 
 
 def _is_number(value: Any) -> bool:

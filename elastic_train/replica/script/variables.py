@@ -28,6 +28,8 @@ MOST_ENTRIES = 64
 _MOST_PLACES, _DEPTH_OF_PLACES = 10_000, 3
 _OWN_PACKAGE, OWN_TRAINER = "elastic_train.", "elastic_train.api.trainer"
 _STANDARD_LIBRARY = sysconfig.get_path("stdlib")
+NOT_FOLLOWED = {*sys.stdlib_module_names, "torch", "accelerate"}
+"""The run itself keeps what the last two remember."""
 OF_MODULES, _OF_OPTIMIZERS = set(vars(nn.Module())), ("state", "param_groups", "defaults")
 """The attributes that torch gives to all."""
 _OF_COPIES = (dict, list, tuple, deque, bytes, BytesIO, torch.Tensor, nn.Module)
@@ -191,6 +193,12 @@ def is_of_script(kind: type) -> bool:
     module = vars(kind).get("__module__")
     file = str(attributes_of(sys.modules.get(str(module))).get("__file__") or "")
     return module == "__main__" or (bool(file) and not (is_installed(file) or is_own_module(module)))
+
+
+def is_followed(kind: type) -> bool:
+    """Return whether it is a class of the script, or of a library whose objects may remember something for it."""
+    package = str(kind.__module__).partition(".")[0]
+    return is_of_script(kind) or not (package in NOT_FOLLOWED or is_own_module(kind.__module__))
 
 
 def is_own_module(module: object) -> bool:

@@ -131,6 +131,23 @@ STATE = Group(
             facts="held['norms'] = norms",
         ),
         Part(
+            "changes_that_the_source_hides",
+            top="""
+                class Meter:
+                    total = 0
+
+                    def add(self, value):
+                        self.total += value
+                        return self.total
+            """,
+            built="meters, made, add = {name: Meter() for name in 'ab'}, {}, Meter().add",
+            after_step="""
+                totals = meters["ab"[step % 2]].add(1), made.setdefault(step % 3, Meter()).add(1), *map(add, [1])
+                model.head.weight.data.mul_(1 - 1 / (8 + sum(totals)))
+            """,
+            facts="held['totals'] = {str(name): each.total for name, each in (meters | made).items()}",
+        ),
+        Part(
             "growing_history",
             built="""
                 history, by_step = held["history"] = [], {}

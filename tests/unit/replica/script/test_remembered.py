@@ -80,6 +80,13 @@ class Rotary(torch.nn.Module):
         return self.last
 rotary = Rotary()
 """
+LOGGER = """
+class Logger:
+    def __init__(self, path):
+        self.path = path
+        open(path, 'w').close()
+    def add(self): open(self.path, 'a').close()
+"""
 SLOPES = "model.slopes = torch.nn.Sequential(torch.nn.LeakyReLU(1))\n"
 BY_SLOPES = "scale = -model.slopes(-torch.ones(()))"
 CONTROLLER = "import library\ncontroller = library.Controller()"
@@ -343,6 +350,9 @@ CARRIED = {
     ),
     "or getattr": lines("own = types.SimpleNamespace(a=0)", "own.a += 1", top="scale = getattr(own, min('a'))"),
     "a sum of the weights": lines("kept = 0", "kept += model.weight.detach()", after="results.append(kept.tolist())"),
+    "a library's mean": lines(
+        "import library\nown = library.Controller()", "own.update()", after="results.append(own.value)"
+    ),
     "a total": lines("total = 0", "total += step", after="results.append(total)"),
     "the last measure": lines("last = None", "if step % 99 == 5: last = measure()", after="results.append(last)"),
 }
@@ -461,6 +471,15 @@ LEFT_ALONE = {
     "a log that only the first begins": lines(
         "path = out.parent / 'log'\nif not path.exists(): path.write_text('step')",
         "with open(path, 'a') as log: log.write('')",
+    ),
+    "a logger that begins only a new log": lines(
+        LOGGER.replace("\n        open(path", "\n        if path.exists(): return\n        open(path")
+        + "logger = Logger(out.parent / 'log')",
+        "logger.add()",
+    ),
+    "a logger for another file": lines(
+        LOGGER + "Logger(out.parent / 'other'); (logger := Logger(out.parent / 'config')).path = out.parent / 'log'",
+        "logger.add()",
     ),
     "a result's file": lines("file = open(out.parent / 'result', 'w')", after="file.close()"),
     "uploads of the first": lines("uploads = []", "if run.is_first: uploads.append(slice(0))", after="use(uploads)"),
@@ -638,6 +657,14 @@ REFUSED = {
         lines("import csv\ntable = csv.DictWriter(open(out / 'log.csv', 'w'), ['a'])", "table.writerow({})"),
         "adds to log.csv",
     ),
+    "a log that a function begins": (
+        lines(
+            "def begin(folder):\n    path = os.path.join(folder, 'log')\n    open(path, 'w').close()\nbegin(out)",
+            "open(f'{out}/log', 'a').close()",
+        ),
+        "adds to f'{out}/log'",
+    ),
+    "or a logger": (lines(LOGGER + "logger = Logger(out / 'log')", "logger.add()"), "adds to self.path"),
     "a log with a first line": (
         lines("(out / 'log').write_text('step')", "with open(out / 'log', 'a') as log: log.write('')"),
         "adds to out / 'log'",

@@ -1,6 +1,7 @@
 """A restart changes nothing of a script that remembers something where its source does not show it."""
 
 import textwrap
+from types import SimpleNamespace
 
 import pytest
 
@@ -47,6 +48,11 @@ CHANGED = {
         METER + "args, meters = Meter(), {}",
         "if step == 1: meters['a'] = Meter(); setattr(meters['a'], 'args', args)",
         after="results.append([each.args is args for each in meters.values()])",
+    ),
+    "of a library": lines(
+        "import library\nown = collections.defaultdict(library.Controller)",
+        "own[0].update()",
+        top="scale = own[0].value",
     ),
     "setattr": lines("own = types.SimpleNamespace(a=1)", "setattr(own, 'a', step)", top="scale = own.a"),
     "setattr on a module": lines(
@@ -157,10 +163,10 @@ LEFT_ALONE = {
     ),
     "a library's object for a log": lines("import library\nown = library.Controller()", "(lambda: own.update())()"),
     "one that the loop makes": lines(
-        "import library\nown = None", "if own is None: own = library.Controller()\nown.update()", after="use(own)"
+        "import library\nown = None", "if own is None: own = library.Sum()\nown.add(1)", after="use(own)"
     ),
     "a library's cache": lines(
-        "import library\nown = None", top="if own is None: own = library.Controller()\nscale = own.value"
+        "import library\nown = None", top="if own is None: own = library.Sum()\nscale = 1 + own.get()"
     ),
 }
 
@@ -222,13 +228,17 @@ def test_a_generator_without_a_seed_keeps_its_own_numbers(result_of):
 @pytest.mark.parametrize(
     ("before", "top"),
     [
-        ("import library\nown = collections.defaultdict(library.Controller)", "own[0].update(); scale = own[0].value"),
+        ("import library\nown = collections.defaultdict(library.Sum)", "own[0].add(1); scale = own[0].get()"),
+        (
+            "import library\nown = collections.defaultdict(library.Sum)",
+            "own[0].add(1); torch.save(own[0].get(), os.devnull)",
+        ),
         (METER + "own = None", "if own is None: own = Meter(); own.cut = slice(0)\nscale = own.add(1)"),
     ],
-    ids=["of a library", "with what cannot be carried"],
+    ids=["a module", "for a file", "with what cannot be carried"],
 )
 def test_an_object_that_the_loop_makes_and_that_cannot_be_carried_ends_the_run(before, top, result_of):
-    with pytest.raises(ConfigError, match=r"needs the script's `own` for the loss.*make that object before the loop"):
+    with pytest.raises(ConfigError, match=r"needs the script's `own` for .*make that object before the loop"):
         result_of(lines(before, top=top))
 
 
@@ -246,8 +256,20 @@ def test_a_loop_of_a_library_is_compared_too(result_of):
 
 
 def test_the_script_can_free_an_object_in_its_loop(run_as_launched):
-    before = METER + "import weakref\nspare = Meter(); alive = weakref.ref(spare)"
+    before = METER + "import gc, weakref\nspare = Meter(); alive = weakref.ref(spare)"
 
-    text = lines(before, "if step == 2: del spare\nresults.append(alive() is None)")
+    text = lines(
+        before, "if step < 2: use(spare.total)\nif step == 2: del spare; gc.collect(); results.append(alive())"
+    )
 
-    assert run_as_launched(TOP + text)["results"][-1]
+    assert run_as_launched(TOP + text)["results"] == [None]
+
+
+def test_a_state_cannot_make_an_object_of_a_class_that_the_script_does_not_name(result_of):
+    load = (
+        "results.append(ValueDecoder(use, {}, 'cpu').load(['record', 'library.Warm' + 'up', ['count', 1]], None, ''))"
+    )
+
+    made = result_of(lines("from elastic_train.replica.script.state_encoding import ValueDecoder", after=load))[2]
+
+    assert made == [SimpleNamespace(count=1)]
