@@ -327,6 +327,35 @@ def test_the_lowest_loss_and_a_count_in_plain_variables_outlast_a_kill_and_a_res
     assert any("`batches`, `best_step`, `lowest`" in event["text"] for event in named(run, "note"))
 
 
+HIDES_ITS_CHANGES = """
+    import collections, functools, torch, elastic_train
+    class Meter:
+        total = 0
+        def add(self, x):
+            self.total += x
+            return self.total
+    model = torch.nn.Linear(2, 1, bias=False, dtype=torch.float64)
+    torch.nn.init.zeros_(model.weight)
+    meters, count = collections.defaultdict(Meter), functools.partial((counter := Meter()).add, 1)
+    with elastic_train.join(model, torch.optim.SGD(model.parameters(), 1.0)) as run:
+        for _ in run.batches(range(50), 2):
+            (loss := -model.weight.sum() * count()).backward()
+            if run.step(loss):
+                meters[run.step_number % 2].add(run.step_number)
+    print(float(sum(each.total for each in meters.values())), model.weight[0, 0].item())
+"""
+
+
+@pytest.mark.slow
+def test_changes_that_the_source_does_not_show_outlast_a_kill_and_a_resume(launch, tmp_path):
+    (script := tmp_path / "train.py").write_text(textwrap.dedent(HIDES_ITS_CHANGES))
+    layout = {"training.steps": 100_000, "orchestrator.replicas": 2}
+    run, resumed = through_a_kill_and_a_resume(launch, str(script), layout, step_s=0.02, further_steps=2)
+
+    total = float(sum(range(named(run, "checkpoint_saved")[-1]["inner_step"] + 3)))
+    assert [event["text"] for event in named(resumed, "script_printed")] == [f"{total} {total}"]
+
+
 DIES_AS_IT_SAVES = """
     import os, sys, torch, elastic_train
     from pathlib import Path
