@@ -32,6 +32,7 @@ from elastic_train.replica.script.guards import Guards
 from elastic_train.replica.script.loader import ScriptLoader
 from elastic_train.replica.script.state import ScriptState
 from elastic_train.replica.script.step import ScriptStep, run_evaluation
+from elastic_train.replica.script.variables import script_frames
 from elastic_train.replica.steps import Pass, Steps
 
 if TYPE_CHECKING:
@@ -66,6 +67,7 @@ class ScriptLoop:
         self._optimizers = optimizers
         self._clip = clip
         self._evaluate = evaluate
+        self._joined_at = {id(each): each.f_lineno for each in script_frames(with_trainer=True)}
         self._seed = torch.initial_seed()
         self._thread = _launched_thread()
         self._own_length, self._epochs = steps, epochs
@@ -277,6 +279,7 @@ class ScriptLoop:
             self._group,
             data=() if given is None else (given.dataset, given.loader),
             evaluate=self._evaluate if thread and thread.services.incarnation.config.validation.enable else None,
+            joined_at=self._joined_at,
             is_alone=thread is None,
         )
         state.add_copies(self._guards.copies)

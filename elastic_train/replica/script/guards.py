@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container, Iterable, Mapping
 from typing import Any
 
 from torch import nn
@@ -18,6 +18,7 @@ from elastic_train.replica.script.state import ScriptState
 from elastic_train.replica.script.state_encoding import is_generator
 from elastic_train.replica.script.statement_walk import TrainedParts
 from elastic_train.replica.script.step import ScriptStep
+from elastic_train.replica.script.unseen_changes import ScriptObjects
 from elastic_train.replica.script.variables import Found, reached_from, script_variables
 from elastic_train.replica.script.weight_copies import WeightCopies
 from elastic_train.tensors.samples import is_plain_float, memory_of
@@ -37,6 +38,7 @@ class Guards:
         *,
         data: Iterable[Any],
         evaluate: Callable[[], object] | None,
+        joined_at: Mapping[int, int],
         is_alone: bool,
     ) -> None:
         """
@@ -45,6 +47,7 @@ class Guards:
             own: of those alone, without the run's part.
             data: the objects that ``run.batches`` has got.
             evaluate: the script's, if the run calls it.
+            joined_at: as for ``find_remembered``.
             is_alone: whether the script has no peers and no restarts.
         """
         self._model, self._parts, self._entries, self._own = model, parts, entries, own
@@ -61,7 +64,7 @@ class Guards:
         self.remembered = Remembered()
         if not is_alone:
             self._lost.note_beginning(reached_from(self._variables(), self._data))
-            self.remembered = self._find_remembered(evaluate, in_state)
+            self.remembered = self._find_remembered(evaluate, joined_at, in_state)
 
     def after_step(self, *, steps_left: int) -> str:
         """Return why the run cannot go on; empty if it can."""
@@ -77,7 +80,9 @@ class Guards:
         self.copies.release()
         self.remembered.release()
 
-    def _find_remembered(self, evaluate: Callable[[], object] | None, in_state: list[Any]) -> Remembered:
+    def _find_remembered(
+        self, evaluate: Callable[[], object] | None, joined_at: Mapping[int, int], in_state: list[Any]
+    ) -> Remembered:
         optimizers = list(self._parts.optimizers)
         groups = [group for each in optimizers for group in each.param_groups]
         copies = self.copies.all_present()
@@ -87,10 +92,16 @@ class Guards:
         parts = [*self._model.modules(), *optimizers, *groups, *stepped, *copies, *self._data]
         carried = [*groups, *in_state, *copies, *self._data, *self._trained()]
         memory = {memory_of(each) for each in (*self._trained(), *self._carried()) if is_plain_float(each)}
-        hooks = {f"hook {at}": each for at, each in enumerate(_hooks_of(self._model, optimizers))}
-        # With the model and the state, as a module's `state_dict` lacks its plain attributes.
-        objects = reached_from(script_variables() | hooks | {"the model": self._model}, self._data)
-        return find_remembered(evaluate, TrainedParts(self._model, _ids(parts)), _ids(carried) | memory, objects)
+        hooks = _hooks_of(self._model, optimizers)
+        # A `state_dict` lacks a module's plain attributes. This name is found first, whichever others it has.
+        objects = reached_from(script_variables() | hooks | {"<model>": self._model}, self._data)
+        return find_remembered(
+            evaluate,
+            joined_at,
+            TrainedParts(self._model, _ids(parts)),
+            _ids(carried) | memory,
+            ScriptObjects(objects, hooks),
+        )
 
     def _variables(self) -> dict[str, Any]:
         hooks = [[*each._optimizer_step_post_hooks.values()] for each in self._parts.optimizers]
@@ -112,13 +123,13 @@ class Guards:
         return [each for entry in self._own.entries().values() for each in entry.numbers]
 
 
-def _hooks_of(model: nn.Module, optimizers: Iterable[Any]) -> list[Any]:
+def _hooks_of(model: nn.Module, optimizers: Iterable[Any]) -> dict[str, Any]:
     """The script may have no other name for one. Their keys differ between processes."""
     tables = [own for each in optimizers for own in (each._optimizer_step_pre_hooks, each._optimizer_step_post_hooks)]
     for each in model.modules():
         tables += [each._forward_pre_hooks, each._forward_hooks, each._backward_pre_hooks, each._backward_hooks]
     tables += [each._backward_hooks or {} for each in model.parameters()]
-    return [hook for table in tables for hook in table.values()]
+    return {f"hook {at}": hook for at, hook in enumerate(hook for table in tables for hook in table.values())}
 
 
 def _ids(objects: Iterable[Any]) -> set[int]:

@@ -71,15 +71,11 @@ def line_of(frame: FrameType) -> Line:
         nodes.append(around[0])
 
 
-def loops_in_stage(frame: FrameType) -> list[ast.For | ast.While]:
-    """Return those around its line, the outermost first, that begin within its function and after ``join``."""
-    line, loops = line_of(frame), list[ast.For | ast.While]()
-    for node in line.nodes[line.nodes.index(line.scope) :]:
-        if isinstance(node, ast.For | ast.While):
-            loops.append(node)
-        elif isinstance(node, ast.With) and "join" in " ".join(map(ast.unparse, node.items)):
-            loops.clear()
-    return loops
+def loops_after(frame: FrameType, earlier: int) -> list[ast.For | ast.While]:
+    """Return those of its function around its line, the outermost first, that are not also around the earlier line."""
+    line = line_of(frame)
+    loops = (each for each in line.nodes[line.nodes.index(line.scope) :] if isinstance(each, ast.For | ast.While))
+    return [each for each in loops if not each.lineno <= earlier <= (each.end_lineno or 0)]
 
 
 def lines_around(frame: FrameType, loop: ast.AST) -> tuple[list[ast.stmt], list[ast.stmt]]:

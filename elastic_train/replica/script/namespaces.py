@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import pickle
+import inspect
 import sys
 import weakref
-import zlib
 from argparse import Namespace
-from collections import deque
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from functools import partial
-from itertools import islice
 from types import FrameType, FunctionType, SimpleNamespace
 from typing import Any
 
@@ -18,16 +15,17 @@ import numpy as np
 import torch
 from torch import nn
 
+from elastic_train.replica.script.marks import digest_of, mark_of
 from elastic_train.replica.script.scopes import Scope, Variables, static_attribute
-from elastic_train.replica.script.state_encoding import MISSING, SCALARS, is_generator, state_of
+from elastic_train.replica.script.state_encoding import MISSING, is_generator
 from elastic_train.replica.script.variables import (
-    MOST_ENTRIES,
     OF_MODULES,
     Found,
     attributes_of,
+    entries_in,
+    has_threads,
     is_container,
     is_followed,
-    is_for_threads,
     is_installed,
     is_of_script,
     is_own_module,
@@ -35,9 +33,10 @@ from elastic_train.replica.script.variables import (
     modules_of,
     script_frames,
 )
-from elastic_train.tensors.samples import Numbers, memory_of, some_numbers
+from elastic_train.tensors.samples import Numbers
 
-_MOST_HASHED_BYTES = 1 << 20
+DEFAULTS = "__defaults__"
+"""Of a function, which may count in one."""
 _Contents = tuple[Mapping[str, Any], Scope]
 
 
@@ -96,9 +95,22 @@ class Namespaces:
         """Yield the path of each that differs from before the loop, with the names in it that do."""
         for path, first in self._first.items():
             names = [name for name, mark in self._marks(path).items() if mark != first.get(name)]
-            # The numbers beside a table of RoPE say how long that is, and each replica makes its own.
-            if names and self._tables(path) == self._first_tables[path]:
+            if names:
                 yield path, names
+
+    def has_new_table(self, path: str) -> bool:
+        """Return whether it is a module that has replaced a buffer which is not persistent, as for RoPE."""
+        return self._tables(path) != self._first_tables[path]
+
+    def tensors(self) -> Iterator[tuple[str, str, str, Numbers]]:
+        """Yield the tensors and arrays that do not travel anyway, each with its path, its name and its subscripts."""
+        for path, contents in self._contents.items():
+            for name, value in list(contents()[0].items()):
+                for keys, each in (
+                    entries_in(value, 2) if is_plain_name(name) and id(value) not in self._carried else ()
+                ):
+                    if type(each) in (torch.Tensor, np.ndarray):
+                        yield path, name, "".join(f"[{key!r}]" for key in keys), each
 
     def _add(self, path: str, value: Any) -> bool:
         """Return whether it is new."""
@@ -120,34 +132,16 @@ class Namespaces:
         own, cells = members_of(value), value.__code__.co_freevars if type(value) is FunctionType else ()
         of_call = self._variables.of_call(value) if cells else None
         own |= {name: of_call(name).read() for name in cells if of_call}
-        return (
-            own,
-            lambda name: of_call(name) if of_call and name in cells else self._variables.attribute(value, name, path),
-        )
+        attribute = partial(self._variables.attribute, value, path=path)
+        return own, lambda name: of_call(name) if of_call and name in cells else attribute(name)
 
     def _marks(self, path: str) -> dict[str, Any]:
         values = list(self._contents[path]()[0].items())
-        return {name: self._mark(each) for name, each in values if type(name) is str and name[:2] != "__"}
-
-    def _mark(self, value: Any, depth: int = 2) -> Any:
-        """Return what differs once it has changed, at a cost that does not grow with its size."""
-        kind = type(value)
-        if kind in SCALARS:
-            return kind, value
-        if id(value) in self._carried:
-            return None
-        if kind in (torch.Tensor, np.ndarray):
-            return _mark_of_numbers(value, self._carried)
-        if is_generator(value):
-            return digest_of(value) if depth == 2 else None
-        if is_container(value) or kind is set:
-            ends = [self._mark(each, depth - 1) for each in ends_of(value)] if depth else []
-            return (
-                kind,
-                next(each for each in kind.__mro__ if each in (dict, list, tuple, deque, set)).__len__(value),
-                ends,
-            )
-        return kind, self.path_of(value)
+        return {
+            name: digest_of(each) if is_generator(each) else mark_of(each, self._carried, self.path_of)
+            for name, each in values
+            if is_plain_name(name)
+        }
 
     def _tables(self, path: str) -> list[Any]:
         own = attributes_of(self._objects[path]()) if path in self._objects else {}
@@ -160,42 +154,17 @@ def members_of(value: Any) -> dict[str, Any]:
     kind = type(value)
     if issubclass(kind, type):
         return dict(vars(value))
-    slots = (name for each in kind.__mro__ if "__slots__" in vars(each) for name in vars(each)["__slots__"])
+    classes = (each for each in kind.__mro__ if "__slots__" in vars(each))
+    slots = [name for each in classes for name, slot in vars(each).items() if inspect.ismemberdescriptor(slot)]
+    slots += [DEFAULTS] if kind is FunctionType else []
     members = attributes_of(value) | {name: static_attribute(value, name) for name in slots}
-    return (
-        {name: members[name] for name in members if name not in OF_MODULES} if issubclass(kind, nn.Module) else members
-    )
+    left_out = OF_MODULES if issubclass(kind, nn.Module) else ()
+    return {name: each for name, each in members.items() if name not in left_out}
 
 
-def ends_of(container: Any) -> list[Any]:
-    """Return the first entries and the last. It runs no code of a subclass."""
-    if type(container) is set:
-        return list(islice(container, MOST_ENTRIES))
-    if issubclass(type(container), dict):
-        return [*islice(dict.values(container), MOST_ENTRIES), *islice(reversed(dict.values(container)), 1)]
-    kind: Any = next(each for each in (list, tuple, deque) if issubclass(type(container), each))
-    first = list(islice(kind.__iter__(container), MOST_ENTRIES))
-    return [*first, kind.__getitem__(container, -1)] if len(first) == MOST_ENTRIES else first
-
-
-def digest_of(generator: Any) -> int:
-    state = state_of(generator)
-    return zlib.crc32(state.numpy() if isinstance(state, torch.Tensor) else pickle.dumps(state))
-
-
-def _mark_of_numbers(value: Any, carried: Container[int]) -> Any:
-    if type(value) is np.ndarray:
-        if value.dtype.kind not in "biuf" or not value.flags.writeable or memory_of(value) in carried:
-            return None
-        return value.shape, zlib.crc32(
-            value.tobytes() if value.nbytes <= _MOST_HASHED_BYTES else value.flat[:: value.size // 64].tobytes()
-        )
-    is_plain = value.layout == torch.strided and not (value.is_nested or value.is_quantized or value.is_complex())
-    # A library that offloads frees the memory of a tensor that stays.
-    if not is_plain or (value.numel() and not memory_of(value)) or memory_of(value) in carried:
-        return None
-    version = None if value.is_inference() else value._version
-    return value.shape, version, some_numbers([value]) if value.is_contiguous() else memory_of(value)
+def is_plain_name(name: object) -> bool:
+    """Unlike those that Python itself gives."""
+    return type(name) is str and (name[:2] != "__" or name == DEFAULTS)
 
 
 def _with_inner_modules(objects: Iterable[Found]) -> Iterator[tuple[str, Any]]:
@@ -223,10 +192,6 @@ def _is_watched(value: Any, used: Container[int], carried: Container[int]) -> bo
         # Unlike a dropout, a wrapper such as DDP keeps the state of its process.
         bases = (each for each in kind.__mro__ if issubclass(each, nn.Module) and each is not nn.Module)
         return any(is_followed(each) or each.__module__.startswith("torch.nn.modules.") for each in bases)
-    if (
-        id(value) in carried
-        or "__file__" in members
-        or any(is_for_threads(type(each)) for each in list(members.values()))
-    ):
+    if id(value) in carried or "__file__" in members or has_threads(value):
         return False
     return is_of_script(kind) or kind in (Namespace, SimpleNamespace) or (id(value) in used and is_followed(kind))

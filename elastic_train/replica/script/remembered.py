@@ -32,28 +32,38 @@ from elastic_train.replica.script.dependence import (
     Tested,
     without_set_up,
 )
-from elastic_train.replica.script.liveness import is_variable_live, lines_around, loops_in_stage
-from elastic_train.replica.script.namespaces import digest_of
+from elastic_train.replica.script.liveness import is_variable_live, line_of, lines_around, loops_after
+from elastic_train.replica.script.marks import digest_of
 from elastic_train.replica.script.process_names import is_about_process
 from elastic_train.replica.script.round_walk import follow_round
 from elastic_train.replica.script.scopes import Variable
 from elastic_train.replica.script.source_walk import name_of
-from elastic_train.replica.script.state_encoding import MISSING, SCALARS, is_generator, set_generator, state_of
+from elastic_train.replica.script.state_encoding import (
+    MISSING,
+    SCALARS,
+    is_generator,
+    is_writable,
+    set_generator,
+    state_of,
+)
 from elastic_train.replica.script.statement_walk import TrainedParts
-from elastic_train.replica.script.unseen_changes import UnseenChanges
-from elastic_train.replica.script.variables import OWN_TRAINER, Found, is_installed, script_frames
+from elastic_train.replica.script.unseen_changes import ScriptObjects, UnseenChanges
+from elastic_train.replica.script.variables import OWN_TRAINER, is_installed, script_frames
 
 _PLAIN = (*SCALARS, np.ndarray, torch.Tensor)
 _LOOKED_AT, _MOST_NUMBERS = 16, 1 << 16
 """The entries of a container that tell whether it is plain, and the largest tensor that each batch copies."""
 _SEED = " (seed)"
+_NO_OBJECTS = ScriptObjects([], {})
 
 
 class Remembered:
     """Those that are not in the script's state. Make it when the script asks for its first batch."""
 
-    def __init__(self, loop: Round | None = None, carried: Container[int] = (), objects: Iterable[Found] = ()) -> None:
-        """The last two are as for ``Namespaces``.
+    def __init__(
+        self, loop: Round | None = None, carried: Container[int] = (), objects: ScriptObjects = _NO_OBJECTS
+    ) -> None:
+        """``carried`` is as for ``Namespaces``.
 
         Raises:
             ConfigError: a restart would change the script's result all the same.
@@ -158,7 +168,7 @@ class Remembered:
     def release(self) -> None:
         """Let the script free them."""
         self._variables, self._undo, self._sums, self._seeds, self._files = {}, {}, {}, {}, set()
-        self.unseen = UnseenChanges((), Round(), {}, ())
+        self.unseen = UnseenChanges(_NO_OBJECTS, Round(), {}, ())
 
     def _present_sums(self) -> dict[str, tuple[Any, Callable[[], object]]]:
         """Return by path the value, and what takes back a change to that in place."""
@@ -456,10 +466,12 @@ class _Choice:
         )
         if self._is_of_library(variable) and not is_metric:
             return False
-        # It would spoil a printed rate or mean, whose other part stays behind.
+        # It would spoil a rate or a list of which it is the count, if the other part stays behind.
         beside = frozenset[Any]().union(*(each for each in self._loop.together if variable in each))
-        others = (each for each in _variables_in(beside) & self._loop.changes.keys())
-        is_alone = any(each not in self._changes or type(each.read()) in (list, deque) for each in others)
+        resets = {each.conditions for each in self._changes[variable] if variable not in each.data}
+        others = {each for each, own in self._loop.changes.items() if resets & {change.conditions for change in own}}
+        others |= {*self._controlled_by(variable), *(_variables_in(beside) & self._loop.changes.keys())}
+        is_alone = any(each not in self._changes or type(each.read()) in (list, deque, dict) for each in others)
         sets_up = any(map(_is_unset, self._companions(variable))) or variable in _variables_in(self._loop.configuring)
         return not (Origin.CLOCK in beside or is_alone or sets_up or is_about_process(variable))
 
@@ -493,9 +505,16 @@ class _Choice:
 
 
 def find_remembered(
-    evaluate: Callable[[], object] | None, parts: TrainedParts, carried: Container[int], objects: Iterable[Found]
+    evaluate: Callable[[], object] | None,
+    joined_at: Mapping[int, int],
+    parts: TrainedParts,
+    carried: Container[int],
+    objects: ScriptObjects,
 ) -> Remembered:
-    """Return those of the loop that asks for a batch. The arguments are as for ``follow_round`` and ``Remembered``.
+    """Return those of the loop that asks for a batch. Most arguments are as for ``follow_round`` and ``Remembered``.
+
+    Args:
+        joined_at: by the id of each frame, its line when the script called ``join``.
 
     Raises:
         ConfigError: as ``Remembered``.
@@ -507,10 +526,11 @@ def find_remembered(
         if not each.f_code.co_flags & inspect.CO_GENERATOR
     ]
     for frame in frames:
-        if loops := loops_in_stage(frame):
-            return Remembered(follow_round(frame, loops[-1], evaluate, parts), carried, objects)
+        if loops := loops_after(frame, joined_at.get(id(frame), 0)):
+            return Remembered(follow_round(frame, loops, evaluate, parts), carried, objects)
     for frame in frames:
-        if any(map(_makes_steps, lines_around(frame, ast.Pass())[1])):
+        later = (each for each in lines_around(frame, ast.Pass())[1] if isinstance(each, ast.For | ast.While))
+        if _calls(line_of(frame).nodes[-1], "next") and any(_calls(each, "next") for each in later):
             raise ConfigError(
                 f"the script asks for its first batch before its loop ({os.path.basename(frame.f_code.co_filename)}, "
                 f"line {frame.f_lineno}). A restarted replica gets its state there, and the next lines could write "
@@ -519,9 +539,8 @@ def find_remembered(
     return Remembered(Round(), carried, objects)
 
 
-def _makes_steps(line: ast.stmt) -> bool:
-    calls = (each.func for each in ast.walk(line) if isinstance(each, ast.Call))
-    return isinstance(line, ast.For | ast.While) and bool({"step", "next"} & set(map(name_of, calls)))
+def _calls(line: ast.AST, name: str) -> bool:
+    return any(isinstance(each, ast.Call) and name_of(each.func) == name for each in ast.walk(line))
 
 
 def _variables_in(sources: Sources) -> set[Variable]:
@@ -570,7 +589,12 @@ def _undoing(value: Any) -> Callable[[], object]:
         return partial(_call_all, [_undoing(each) for each in value.values() if type(each) is list])
     if type(value) is list:
         return partial(value.__delitem__, slice(len(value), None))
-    if type(value) is torch.Tensor and value.numel() <= _MOST_NUMBERS and not value.is_inference():
+    if (
+        type(value) is torch.Tensor
+        and value.numel() <= _MOST_NUMBERS
+        and is_writable(value)
+        and not value.is_inference()
+    ):
         return partial(value.data.copy_, value.detach().clone())
     return lambda: None
 

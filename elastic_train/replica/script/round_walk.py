@@ -24,7 +24,7 @@ from elastic_train.replica.script.dependence import (
     Round,
     Sources,
 )
-from elastic_train.replica.script.liveness import lines_around, loops_in_stage
+from elastic_train.replica.script.liveness import lines_around
 from elastic_train.replica.script.log_files import (
     certain_lines,
     emptied_name,
@@ -87,16 +87,17 @@ _MOVING_FILES = (
 
 
 def follow_round(
-    frame: FrameType, loop: ast.For | ast.While, evaluate: Callable[[], object] | None, parts: TrainedParts
+    frame: FrameType, loops: Sequence[ast.For | ast.While], evaluate: Callable[[], object] | None, parts: TrainedParts
 ) -> Round:
-    variables = Variables()
+    """Follow the last of the ``loops``, around which the others are."""
+    variables, loop = Variables(), loops[-1]
     first = _Walk(variables, frame, loop, parts, None)
-    first.round(evaluate)
+    first.round(loops, evaluate)
     frames = script_frames(with_trainer=True)
     own = [each for each in frames[frames.index(frame) :] if not is_installed(each.f_code.co_filename)]
     around = [_Walk(variables, each, loop, parts, first) for each in own]
     emptied = {name for each in own for name in _WalkBefore(variables, each, loop, parts, first).emptied()}
-    found = _Walk(variables, frame, loop, parts, first, emptied).round(evaluate)
+    found = _Walk(variables, frame, loop, parts, first, emptied).round(loops, evaluate)
     for each in around:
         each.note_lines_after(found)
     return found
@@ -134,14 +135,14 @@ class _Walk(StatementWalk):
         loop.read_after |= self._round.read_first
         loop.written |= self._round.written
 
-    def round(self, evaluate: Callable[[], object] | None) -> Round:
+    def round(self, loops: Sequence[ast.stmt], evaluate: Callable[[], object] | None) -> Round:
         if isinstance(loop := self._loop, ast.For):
             self._assign(loop.target, Traced(frozenset([Origin.MEASURE])))
             self._assign_further_data(loop.target, loop.iter, lines_around(self._frame, loop)[0])
             targets, at = getattr(loop.target, "elts", ()), self._place_of_count(loop.iter)
             if at is not None and at < len(targets):
                 self._count_in(targets[at])
-        for each in loops_in_stage(self._frame):
+        for each in loops:
             if isinstance(each, ast.For) and name_of(getattr(each.iter, "func", each.iter)) in _COUNTING:
                 self._count_in(each.target)
         self._round.targets, self._round.changes = set(self._round.changes), {}

@@ -140,7 +140,9 @@ def _functions_in(file: str) -> dict[int, ast.FunctionDef]:
 def static_attribute(owner: Any, name: str) -> Any:
     """Return it without running the object's own code; MISSING if there is none."""
     found = inspect.getattr_static(owner, name, MISSING)
-    if inspect.ismemberdescriptor(found) or type(owner) is CellType:
+    if inspect.ismemberdescriptor(found) or (
+        inspect.isgetsetdescriptor(found) and type(owner) in (CellType, FunctionType)
+    ):
         with suppress(AttributeError, TypeError, ValueError):
             return found.__get__(owner)
         return MISSING

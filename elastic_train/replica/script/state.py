@@ -118,6 +118,8 @@ class ScriptState:
         """Carry those variables. Call it before the loop."""
         self._remembered, self._beginning.is_complete = remembered, False
         self._encode()
+        for path, tensor in remembered.unseen.tensors():
+            self._beginning.note(_UNSEEN + path, tensor)
         self._beginning.is_complete = True
 
     def tensors(self) -> dict[str, torch.Tensor]:
@@ -195,7 +197,7 @@ class ScriptState:
         first_names, keys = content.pop(_ENTRIES, None) or (list(content), list(self._entries))
         if differing := sorted(set(first_names) ^ set(self._first_names)):
             raise StateMismatch(f"only one of this script and the run so far has {' and '.join(differing)}")
-        decoder = ValueDecoder(stored, self._shared(), self._device, self._remembered.unseen.namespaces.object_at)
+        decoder = ValueDecoder(stored, self._shared(), self._device, self._remembered.unseen.named)
 
         def load(name: str, own: Any) -> Any:
             # Release 0.4 stored an object as its bare state.
@@ -236,7 +238,7 @@ class ScriptState:
         return entries | dict(self._objects)
 
     def _encode(self, copies: Iterable[str] | None = None) -> tuple[dict[str, Any], ValueEncoder]:
-        encoder = ValueEncoder(self._beginning, self._shared(), self._remembered.unseen.namespaces.path_of)
+        encoder = ValueEncoder(self._beginning, self._shared(), self._remembered.unseen.name_of)
         content = {name: encoder.encode(value, name) for name, value in self._named().items()}
         keys = [key for key in self._entries if isinstance(key, str | int)]
         if len(keys) < len(self._entries):

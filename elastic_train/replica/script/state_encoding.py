@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import inspect
 import weakref
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
@@ -29,7 +30,7 @@ from torch.distributed.tensor import DTensor
 
 from elastic_train import runtime
 from elastic_train.replica.script.running_source import files_with, having
-from elastic_train.replica.script.variables import is_followed, is_installed, is_of_script, script_frames
+from elastic_train.replica.script.variables import attributes_of, is_followed, is_installed, is_of_script, script_frames
 from elastic_train.tensors.shards import inner_tensors, local
 
 MISSING: Any = object()
@@ -301,10 +302,9 @@ class ValueDecoder:
         if kind == "named":
             return self._named(arguments[0])
         if kind == "record":
-            kind, of_record = "attributes", _record_class(arguments.pop(0))
-            own = of_record and object.__new__(of_record)
+            return _new_record(arguments[0], self._load_pairs(arguments[1:], {}, path))
         if kind == "attributes":
-            target = own if isinstance(own, SimpleNamespace) or is_record(own) else SimpleNamespace()
+            target = own if isinstance(own, SimpleNamespace) or dataclasses.is_dataclass(own) else SimpleNamespace()
             target = target if self._take(target) else copy.copy(target)
             present = _attributes(target)
             loaded = self._load_pairs(arguments, present, path)
@@ -421,7 +421,7 @@ def can_be_filled(value: Any) -> bool:
 
 
 def is_record(value: Any) -> bool:
-    """Return whether its attributes are all that it is: a dataclass, or of a plain class that the script names."""
+    """Return whether its attributes are all that it is: of a dataclass or a plain class that the script names."""
     kind: type = type(value)
     return _is_record_class(kind)
 
@@ -501,11 +501,9 @@ def _stacked_on_host(tensors: list[torch.Tensor]) -> torch.Tensor:
 
 @lru_cache(1024)
 def _is_record_class(kind: type) -> bool:
-    if dataclasses.is_dataclass(kind):
-        return True
-    bases = (each for each in kind.__mro__[:-1] if each.__module__ not in ("abc", "typing"))
-    is_plain = all(is_followed(each) and not {"__slots__", "__del__"} & vars(each).keys() for each in bases)
-    if not (is_plain and kind.__dictoffset__ and all("__new__" not in vars(each) for each in kind.__mro__[:-1])):
+    classes = [each for each in kind.__mro__[:-1] if each.__module__ not in ("abc", "typing")]
+    special = {"__new__", "__del__"} if dataclasses.is_dataclass(kind) else {"__new__", "__del__", "__slots__"}
+    if not all(is_followed(each) and not special & vars(each).keys() for each in classes):
         return False
     # A checkpoint must not choose among all classes that are loaded.
     files = files_with(object) | {each.f_code.co_filename for each in script_frames()}
@@ -514,6 +512,19 @@ def _is_record_class(kind: type) -> bool:
 
 def _class_name(kind: type) -> str:
     return f"{kind.__module__}.{kind.__qualname__}"
+
+
+def _new_record(name: str, attributes: Mapping[str, Any]) -> Any:
+    """Run none of its code, such as a property's."""
+    if (kind := _record_class(name)) is None:
+        return SimpleNamespace(**attributes)
+    record: Any = object.__new__(kind)
+    for key, value in attributes.items():
+        if inspect.ismemberdescriptor(slot := inspect.getattr_static(kind, key, None)):
+            slot.__set__(record, value)
+        else:
+            attributes_of(record)[key] = value
+    return record
 
 
 def _record_class(name: str) -> type | None:

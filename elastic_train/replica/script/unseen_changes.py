@@ -6,10 +6,13 @@ before the loop. It cannot know what depends on a change that the walk has not s
 
 from __future__ import annotations
 
+import math
 import weakref
 from collections import defaultdict
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
-from typing import Any
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from functools import partial
+from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -17,47 +20,61 @@ from torch import nn
 
 from elastic_train import runtime
 from elastic_train.replica.script.dependence import Round
-from elastic_train.replica.script.namespaces import Namespaces, ends_of, members_of
-from elastic_train.replica.script.process_names import is_about_process
-from elastic_train.replica.script.scopes import Variable
+from elastic_train.replica.script.marks import ends_of
+from elastic_train.replica.script.namespaces import Namespaces, is_plain_name, members_of
+from elastic_train.replica.script.process_names import is_about_process, is_tested
+from elastic_train.replica.script.scopes import Variable, Variables
 from elastic_train.replica.script.state_encoding import MISSING, SCALARS, is_generator, is_record
 from elastic_train.replica.script.variables import (
     Found,
+    attributes_of,
+    has_threads,
     is_container,
     is_followed,
-    is_for_threads,
+    is_installed,
     is_of_script,
     modules_of,
     reached_from,
 )
+from elastic_train.tensors.samples import Numbers
 
 _IN, _SEEDED = " / ", " seeded "
 """Join a namespace's path, a name in it, and the first state of a generator."""
 _TIME_PER_SEARCH = 500
 """The training takes this many times as long as the searches between two exports of the state."""
-_MOST_NUMBERS_IN_LISTS = 1 << 12
-"""Larger tensors in a list or a dict are likely to be a cache."""
+_MOST_NUMBERS = 1 << 12
+"""A larger tensor that the loop makes is likely to be a cache or an activation."""
+
+
+class ScriptObjects(NamedTuple):
+    """As they are before the loop."""
+
+    found: Sequence[Found]
+    hooks: Mapping[str, Any]
+    """Those of the model and the optimizers, by name. The weights may depend on each."""
 
 
 class UnseenChanges:
     """A *search* makes that comparison. Make it when the script asks for its first batch."""
 
     def __init__(
-        self, objects: Iterable[Found], loop: Round, uses: Mapping[Variable, str], carried: Container[int]
+        self, objects: ScriptObjects, loop: Round, uses: Mapping[Variable, str], carried: Container[int]
     ) -> None:
         """
         Args:
-            objects: as for ``Namespaces``, like ``carried``.
             uses: the variables that the result depends on, each with what does.
+            carried: as for ``Namespaces``.
         """
         # Only keys and ids are kept, since the script may free a model in its loop.
         self._targets, self._seen = {each.key for each in loop.targets}, {each.key for each in loop.changes}
         self._seen_dicts = {id(each.owner) for each in loop.changes if is_container(each.owner)}
         self._kept = {each.key for each in loop.read_first | loop.read_after}
         """Those whose values outlast a round."""
+        uses = dict.fromkeys(_used_by(objects.hooks), "the weights") | dict(uses)
         self._uses = {each.key: what for each, what in uses.items()}
         self._uses_of_objects = dict(_objects_in(uses))
-        self.namespaces = Namespaces(objects, self._uses_of_objects, carried)
+        self._namespaces = Namespaces(objects.found, self._uses_of_objects, carried)
+        self._first_tensors = weakref.WeakValueDictionary({id(each): each for _, each in self.tensors()})
         self._batches, self._next_at = 0, 0.0
         self._of_data: set[tuple[str, str]] = set()
         """What has changed while the first batch was read, as a tokenizer's cache does, or a thread's count."""
@@ -68,10 +85,14 @@ class UnseenChanges:
         self.sums: dict[str, Variable] = {}
         """Those to take back after a batch that has ended no step."""
 
+    def tensors(self) -> Iterator[tuple[str, Numbers]]:
+        """Yield those that the script has now, each by the path that it would have among the ``values``."""
+        return ((path + _IN + name + rest, each) for path, name, rest, each in self._namespaces.tensors())
+
     def begin_batch(self) -> None:
         self._batches += 1
         if self._batches == 1:
-            self._of_data = {(path, name) for path, names in self.namespaces.changed() for name in names}
+            self._of_data = {(path, name) for path, names in self._namespaces.changed() for name in names}
 
     def end_batch(self) -> None:
         # Each export of the state searches too. These are for ``sums``, and to end a run early.
@@ -80,15 +101,17 @@ class UnseenChanges:
             self._next_at = began + _TIME_PER_SEARCH * (runtime.monotonic() - began)
 
     def search(self) -> None:
-        for path, names in self.namespaces.changed() if self._batches else ():
-            _, scope = self.namespaces.contents(path) or ({}, Variable)
-            changed = {name: scope(name) for name in names if (path, name) not in self._of_data}
-            counts = any(each.key not in self._seen and _is_number(each.read()) for each in changed.values())
-            for name, variable in changed.items():
-                if self._must_travel(variable, counts):
-                    self._add(path, name)
+        for path, names in self._namespaces.changed() if self._batches else ():
+            _, scope = self._namespaces.contents(path) or ({}, Variable)
+            changed = [scope(name) for name in names if (path, name) not in self._of_data]
+            changed = [each for each in changed if each.key not in self._targets]
+            unseen = [each for each in changed if not self._is_seen(each)]
+            travelling = self._travelling(unseen, self._namespaces.has_new_table(path))
+            for variable in changed:
+                if variable in travelling or self._has_new_record(variable):
+                    self._add(path, variable.name)
                 elif (what := self._use_of(variable)) and self._has_lost_object(variable):
-                    self._needs[self._add(path, name)] = f"`{variable.path}` for {what}"
+                    self._needs[self._add(path, variable.name)] = f"`{variable.path}` for {what}"
 
     def values(self) -> dict[str, Any]:
         """Return what a peer or a checkpoint must get."""
@@ -107,77 +130,116 @@ class UnseenChanges:
     def load(self, key: str, load: Callable[[Any], Any]) -> None:
         """As ``Remembered.load``."""
         path, _, name = key.partition(_SEEDED)[0].rpartition(_IN)
-        if self.namespaces.contents(path) and key == self._key_of(path, name):
+        contents = self._namespaces.contents(path)
+        # A checkpoint must not choose what the script calls.
+        if contents and is_plain_name(name) and key == self._key_of(path, name) and not _is_code(contents[0].get(name)):
             variable = self._found[self._add(path, name)]
             if variable.write and (value := load(variable.read())) is not MISSING:
                 variable.write(value)
 
+    def name_of(self, value: Any) -> str:
+        """Return that of an object which each process has made before the loop; empty for any other value."""
+        return "" if _is_code(value) else self._namespaces.path_of(value)
+
+    def named(self, name: str) -> Any:
+        return MISSING if _is_code(value := self._namespaces.object_at(name)) else value
+
     def _key_of(self, path: str, name: str) -> str:
         """A generator that a peer has seeded otherwise has another, so each keeps its own numbers."""
-        seed = self.namespaces.seed_of(path, name)
+        seed = self._namespaces.seed_of(path, name)
         return path + _IN + name + ("" if seed is None else f"{_SEEDED}{seed}")
 
     def _add(self, path: str, name: str) -> str:
         if (key := self._key_of(path, name)) not in self._found:
-            values, scope = self.namespaces.contents(path) or ({}, Variable)
+            values, scope = self._namespaces.contents(path) or ({}, Variable)
             self._found[key] = variable = scope(name)
             # A count must not go back without what its object has done at that count.
-            beside = [
-                each for each in values if variable.owner is not None and type(values[each]) in (bool, int, float)
-            ]
+            numbers = [each for each, value in values.items() if type(value) in (bool, int, float)]
+            beside = numbers if variable.owner is not None else []
             own = {path + _IN + each: scope(each) for each in (name, *beside)}
             self.sums |= {at: each for at, each in own.items() if each.key not in self._seen}
         return key
 
-    def _must_travel(self, variable: Variable, has_count_beside: bool) -> bool:
+    def _is_seen(self, variable: Variable) -> bool:
+        return variable.key in self._seen or id(variable.read()) in self._seen_dicts
+
+    def _travelling(self, changed: Sequence[Variable], has_new_table: bool) -> list[Variable]:
+        """Return those that do, of the unseen changes in one namespace."""
+        members = [each for each in changed if each.owner is not None and not _is_code(each.read())]
+        # An object's count travels with what it counts, however large that is.
+        has_count = any(_is_number(each.read()) for each in members)
+        able = [
+            each
+            for each in changed
+            if self._can_travel(each.read(), math.inf if has_count or each.key in self._uses else _MOST_NUMBERS)
+        ]
+        has_rest = has_new_table or any(each not in able for each in members)
+        return [each for each in able if not self._stays(each, has_count=has_count, has_rest=has_rest)]
+
+    def _stays(self, variable: Variable, *, has_count: bool, has_rest: bool) -> bool:
+        """``has_rest``: whether its object has another change that cannot travel."""
+        value, is_own = variable.read(), _is_of_script(variable)
+        # It may tell how large a cache is, or that a file is open.
+        if has_rest and (not is_own or (type(value) in SCALARS and is_tested(variable))):
+            return True
+        if type(value) in SCALARS and not _is_number(value):
+            return not (is_own and (has_count or variable.key in self._uses)) or is_about_process(variable)
+        return (type(value) is dict and not is_own) or (not self._use_of(variable) and is_about_process(variable))
+
+    def _has_new_record(self, variable: Variable) -> bool:
+        """The walk cannot enter the methods of an object that the loop makes, so it has not seen what they change."""
         value = variable.read()
-        if variable.key in self._targets:
-            return False
-        if variable.key in self._seen or id(value) in self._seen_dicts:
-            # The walk has decided on it, but could not enter the methods of an object that the loop makes.
-            return variable.key in self._kept and any(map(is_record, self._made_in(value))) and self._can_travel(value)
-        if not self._can_travel(value):
-            return False
-        if _is_number(value) or type(value) not in SCALARS:
-            is_script_s = _is_of_script(variable) or type(value) is not dict
-            return is_script_s and (bool(self._use_of(variable)) or not is_about_process(variable))
-        # A flag may say that this process has set something up.
-        is_read = variable.key in self._uses or (has_count_beside and variable.owner is not None)
-        return is_read and _is_of_script(variable) and not is_about_process(variable)
+        return variable.key in self._kept and any(map(is_record, self._made_in(value))) and self._can_travel(value)
 
     def _use_of(self, variable: Variable) -> str:
-        """Return what depends on it, or on its object."""
-        return self._uses.get(variable.key) or self._uses_of_objects.get(id(variable.owner), "")
+        """Return what depends on it. If the walk has not seen it, it may be all that depends on its object."""
+        of_owner = "" if variable.key in self._seen else self._uses_of_objects.get(id(variable.owner), "")
+        return self._uses.get(variable.key) or of_owner
 
-    def _can_travel(self, value: Any, depth: int = 4, most_numbers: float = np.inf) -> bool:
-        if type(value) in SCALARS or is_generator(value) or self.namespaces.path_of(value):
+    def _can_travel(self, value: Any, most_numbers: float = math.inf, depth: int = 4) -> bool:
+        """``most_numbers`` are those of a tensor that the loop has made."""
+        if type(value) in SCALARS or is_generator(value) or self.name_of(value):
             return True
         if type(value) in (torch.Tensor, np.ndarray):
-            return bool(np.prod(value.shape) <= most_numbers)
-        if is_record(value):
-            return depth > 0 and all(self._can_travel(each, depth - 1) for each in members_of(value).values())
-        entries = ends_of(value) if depth and (is_container(value) or type(value) is set) else [MISSING]
-        return depth > 0 and all(self._can_travel(each, depth - 1, _MOST_NUMBERS_IN_LISTS) for each in entries)
+            is_of_pass = getattr(value, "grad_fn", None) is not None
+            return id(value) in self._first_tensors or math.prod(value.shape) <= (
+                _MOST_NUMBERS if is_of_pass else most_numbers
+            )
+        if not depth or not (is_record(value) or is_container(value) or type(value) is set):
+            return False
+        entries = members_of(value).values() if is_record(value) else ends_of(value)
+        return all(self._can_travel(each, most_numbers, depth - 1) for each in entries)
 
     def _made_in(self, value: Any, depth: int = 2) -> Iterator[Any]:
         """Yield the objects that the loop has made, of a value and its entries."""
         if is_container(value):
             yield from (inner for each in (ends_of(value) if depth else ()) for inner in self._made_in(each, depth - 1))
-        elif members_of(value) and not self.namespaces.path_of(value):
+        elif attributes_of(value) and not self._namespaces.path_of(value):
             yield value
 
     def _has_lost_object(self, variable: Variable) -> bool:
         """Return whether the loop has made one whose numbers change, unlike those of a cached mask."""
         has_changed = False
         for each in self._made_in(variable.read()):
-            members = members_of(each)
-            is_busy = any(is_for_threads(type(member)) for member in members.values())
-            if type(each).__weakrefoffset__ and is_followed(type(each)) and not is_busy:
-                numbers = {name: repr(member) for name, member in members.items() if _is_number(member)}
+            # One that must be closed, as a progress bar, belongs to its process.
+            is_handle = has_threads(each) or hasattr(type(each), "__del__")
+            if type(each).__weakrefoffset__ and is_followed(type(each)) and not is_handle:
+                numbers = {name: repr(member) for name, member in members_of(each).items() if _is_number(member)}
                 earlier, before = self._made.get(id(each), (lambda: None, {}))
                 has_changed |= earlier() is each and numbers != before
                 self._made[id(each)] = weakref.ref(each), numbers
         return has_changed
+
+
+def _used_by(hooks: Mapping[str, Any]) -> Iterator[Variable]:
+    """Yield one for each hook of the script, and the variables that it names."""
+    variables = Variables()
+    for name, hook in hooks.items():
+        if type(hook) is not FunctionType:
+            if type(hook) is partial or is_of_script(type(hook.__self__ if type(hook) is MethodType else hook)):
+                yield Variable(name, partial(hooks.get, name), key=name)
+        elif not is_installed(hook.__code__.co_filename):
+            yield from map(variables.of_call(hook), hook.__code__.co_names + hook.__code__.co_freevars)
 
 
 def _objects_in(uses: Mapping[Variable, str]) -> Iterator[tuple[int, str]]:
@@ -186,6 +248,10 @@ def _objects_in(uses: Mapping[Variable, str]) -> Iterator[tuple[int, str]]:
     for found in reached_from({each.path: each.read() for each in uses}, ()):
         inner = modules_of(found.value) if issubclass(type(found.value), nn.Module) else [("", found.value)]
         yield from ((id(each), by_path[found.way()[0].path]) for _, each in inner)
+
+
+def _is_code(value: Any) -> bool:
+    return issubclass(type(value), type | FunctionType | MethodType | BuiltinFunctionType | partial | ModuleType)
 
 
 def _is_number(value: Any) -> bool:

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Container, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
-from functools import cache, reduce
+from functools import cache, partial, reduce
 from io import BytesIO
 from itertools import islice
 from types import FrameType, FunctionType, MethodType, ModuleType
@@ -160,7 +160,7 @@ def places_in(found: Found) -> list[TensorPlace]:
             for name, each in list(tensors.items())
         ]
     root = {key: value} if found.owner is None else attributes_of(found.owner)
-    entries = islice(_entries_in(root.get(key), _DEPTH_OF_PLACES), _MOST_PLACES)
+    entries = islice(entries_in(root.get(key), _DEPTH_OF_PLACES), _MOST_PLACES)
     return [
         TensorPlace(found.path + "".join(map(_subscript, keys)), each, root, (key, *keys))
         for keys, each in entries
@@ -172,7 +172,7 @@ def _is_of_interest(value: Any) -> bool:
     """Only the type is asked, since a lazy proxy would load its object for any other question."""
     kind = type(value)
     if kind is FunctionType:
-        return bool(value.__closure__ or vars(value)) and not is_own_module(value.__module__)
+        return bool(value.__closure__ or vars(value) or value.__defaults__) and not is_own_module(value.__module__)
     if kind in (MethodType, bytes, bytearray):
         return True
     if issubclass(kind, type):
@@ -180,11 +180,16 @@ def _is_of_interest(value: Any) -> bool:
     is_proxy = any("__class__" in vars(each) for each in kind.__mro__[:-1])
     has_content = is_container(value) or kind is np.ndarray or bool(kind.__dictoffset__) or is_dataclass(kind)
     has_content = has_content or ("__slots__" in vars(kind) and is_of_script(kind))
-    is_apart = is_for_threads(kind) or issubclass(kind, ModuleType) or is_own_module(kind.__module__)
+    is_apart = _is_for_threads(kind) or issubclass(kind, ModuleType) or is_own_module(kind.__module__)
     return has_content and not (is_proxy or is_apart)
 
 
-def is_for_threads(kind: type) -> bool:
+def has_threads(value: Any) -> bool:
+    """Return whether the object has one, or a queue. Its numbers then belong to its process."""
+    return any(_is_for_threads(type(each)) for each in list(attributes_of(value).values()))
+
+
+def _is_for_threads(kind: type) -> bool:
     """What its objects hold is on its way, as to a file."""
     return str(kind.__module__).partition(".")[0] in ("threading", "queue", "concurrent")
 
@@ -212,6 +217,8 @@ def _inside(outer: Found) -> Iterator[Found]:
             yield Found(path + _subscript(key), entry)
     elif kind is MethodType:
         yield Found(f"{path}.__self__", value.__self__)
+    elif kind is partial:
+        yield from (Found(f"{path}.{name}", getattr(value, name)) for name in ("func", "args", "keywords"))
     elif kind is FunctionType:
         for name, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
             with suppress(ValueError):
@@ -256,7 +263,7 @@ def modules_of(model: Any) -> list[tuple[str, nn.Module]]:
     return []
 
 
-def _entries_in(value: Any, depth: int) -> Iterator[tuple[tuple[Any, ...], Any]]:
+def entries_in(value: Any, depth: int) -> Iterator[tuple[tuple[Any, ...], Any]]:
     """Yield the value and all within it, each with the keys that lead to it."""
     yield (), value
     if not (depth and is_container(value)):
@@ -266,7 +273,7 @@ def _entries_in(value: Any, depth: int) -> Iterator[tuple[tuple[Any, ...], Any]]
         # A list of tokens, say.
         if type(entry) in (bool, int, float, str) and not issubclass(type(value), dict):
             return
-        yield from (((key, *keys), inner) for keys, inner in _entries_in(entry, depth - 1))
+        yield from (((key, *keys), inner) for keys, inner in entries_in(entry, depth - 1))
 
 
 def _subscript(key: Any) -> str:

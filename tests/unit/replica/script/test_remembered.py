@@ -481,6 +481,10 @@ LEFT_ALONE = {
         LOGGER + "Logger(out.parent / 'other'); (logger := Logger(out.parent / 'config')).path = out.parent / 'log'",
         "logger.add()",
     ),
+    "a count of a list": lines(
+        "n, kept = 0, []",
+        "kept.append(torch.ones(3)); n += 1\nif n >= 4: use(torch.cat(kept).view(n, 3)); kept.clear(); n = 0",
+    ),
     "a result's file": lines("file = open(out.parent / 'result', 'w')", after="file.close()"),
     "uploads of the first": lines("uploads = []", "if run.is_first: uploads.append(slice(0))", after="use(uploads)"),
     "lines that the first buffers": lines(
@@ -606,7 +610,7 @@ REFUSED = {
         "`i` for the loss",
     ),
     "a first batch before the loop": (
-        lines().replace(f"for _ in {BATCHES}", f"next(batches := {BATCHES})\n    while True"),
+        lines().replace(f"for _ in {BATCHES}", f"next(batches := {BATCHES})\n    while next(batches)"),
         "asks for its first batch before its loop",
     ),
     "a history of enumerate": (lines("log = []", "log.append(i)", after="use(log)", header=ENUMERATED), "in `i` for"),
@@ -863,6 +867,24 @@ def test_what_follows_from_accumulated_batches_is_no_count(before, top, result_o
     text = lines(before, top=top, header=ACCUMULATING)
 
     assert result_of(text, restart=RESTART) == result_of(text)
+
+
+@pytest.mark.parametrize(
+    "loop",
+    [f"for _ in {BATCHES}: train(stage)", f"[train(stage) for _ in {BATCHES}]"],
+    ids=["a loop", "a comprehension"],
+)
+def test_the_loops_around_a_stage_and_after_it_count_no_batches(loop, run_as_launched):
+    text = f"""
+        def train(stage): (loss := -model.weight.sum() * stage).backward(); run.step(loss)
+        def begin(): return elastic_train.join(model, optimizer, steps=12)
+        for stage in range(1, 3):
+            with begin() as run:
+                {loop}
+            for _ in range(2): next(model.parameters())
+    """
+
+    assert run_as_launched(TOP + textwrap.dedent(text))["model"].weight[0, 0].item() == 3 * STEPS
 
 
 def test_alone_nothing_is_refused(tmp_path):

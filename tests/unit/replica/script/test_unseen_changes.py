@@ -1,12 +1,15 @@
 """A restart changes nothing of a script that remembers something where its source does not show it."""
 
+import json
 import textwrap
 from types import SimpleNamespace
 
 import pytest
+import torch
 
 from elastic_train.config import ConfigError
 from elastic_train.replica.script.remembered import Remembered
+from elastic_train.replica.script.state import ScriptState
 from elastic_train.replica.script.unseen_changes import UnseenChanges
 from tests.support.restarted_scripts import BATCHES, METER, RESTART, STEPS, TOP, lines
 
@@ -91,6 +94,36 @@ CHANGED = {
         "optimizer.register_step_pre_hook(make())"
     ),
     "a hook of a tensor": lines(METER + "meter = Meter()\nmodel.weight.register_hook(lambda g: g * meter.add(1))"),
+    "a hook that tests its count": lines(
+        "class Hook:\n    t = 0\n    def __call__(self, *_):\n        self.t += 1\n"
+        "        if self.t > 1: model.weight.grad.div_(self.t)\noptimizer.register_step_pre_hook(Hook())"
+    ),
+    "a name that another class tests": lines(
+        METER + "class Other:\n    def show(self):\n        if self.total == 0: use()\nmeter = Meter()",
+        "list(map(meter.add, [1]))",
+        after="results.append(meter.total)",
+    ),
+    "a hook's default": lines(
+        "def hook(g, calls=[0]): calls[0] += 1; return g * calls[0]\nmodel.weight.register_hook(hook)"
+    ),
+    "an object that only partial has": lines(METER + "add = functools.partial(Meter().add, 1)", top="scale = add()"),
+    "a tensor with another name": lines(
+        "total = torch.zeros(3)\nput = functools.partial(torch.Tensor.add_, total[:1], 1)",
+        "put()",
+        top="scale = total.sum()",
+    ),
+    "one of many counts": lines(
+        "counts = [0] * 100\ndef hook(_): counts[80] += 1\nmodel.weight.register_hook(hook)", top="scale = counts[80]"
+    ),
+    "a list of banks": lines(
+        "banks = [torch.zeros(64, 128)]\nput = lambda x: banks[0][x].add_(1)", "put(step)", top="scale = banks[0].sum()"
+    ),
+    "a count with what it counts": lines(
+        "class Pool:\n    n = 0\n    def __init__(self): self.all = []\n"
+        "    def __neg__(self): self.all.append(torch.ones(9999)); self.n += 1; return self.all[self.n - 1][0]\n"
+        "pool = Pool()",
+        top="scale = -pool * pool.n",
+    ),
     "a latch beside its count": lines(
         "class Own:\n    n, phase = 0, 'early'\n    def __neg__(self):\n        self.n += 1\n"
         "        if self.n == 3: self.phase = 'late'\n        return len(self.phase)\nown = Own()",
@@ -111,7 +144,9 @@ CHANGED = {
         "bank = torch.zeros(99_999)\nput = lambda x: bank[7].add_(x)", "put(step)", top="scale = bank.sum()"
     ),
     "an array": lines(
-        "import numpy\nbank = numpy.zeros(999)\nput = lambda x: bank.put(x, x)", "put(step)", top="scale = bank.sum()"
+        "import numpy\nbank = numpy.zeros(300_000)\nput = lambda x: bank.put(x, x)",
+        "put(step)",
+        top="scale = bank.sum()",
     ),
     "a generator": lines("import random\nrng = random.Random(0)\ndraw = lambda: rng.random()", top="scale = draw()"),
     "another object": lines(
@@ -138,6 +173,22 @@ LEFT_ALONE = {
         "        if not self.ready: self.two, self.ready = slice(2), True\n        return self.two.stop\nown = Own()",
         top="scale = -own",
     ),
+    "a count beside a file": lines(
+        "class Own:\n    n = 0\n    def __neg__(self):\n        if self.n % 99 == 0: self.log = slice(0)\n"
+        "        use(self.log); self.n += 1\nown = Own()",
+        "-own",
+    ),
+    "an activation": lines(
+        "(inner := torch.nn.ReLU()).register_forward_hook(lambda own, _, y: setattr(own, 'last', y))",
+        top="inner(torch.ones(9999) * run.step_number)",
+    ),
+    "a bar beside a setting": lines(
+        "own = types.SimpleNamespace(two=2, bar=None)",
+        "if own.bar is None: own.bar = tqdm(total=12)\nown.bar.update()",
+        top="scale = own.two",
+        after="own.bar.close()",
+    ),
+    "a tensor that torch cannot read": lines("bits = torch.empty(4, dtype=torch.bits16)"),
     "a clock": lines(
         "class Own:\n    def __neg__(self): self.last = time.monotonic()\nown = Own()",
         "-own",
@@ -265,11 +316,36 @@ def test_the_script_can_free_an_object_in_its_loop(run_as_launched):
     assert run_as_launched(TOP + text)["results"] == [None]
 
 
-def test_a_state_cannot_make_an_object_of_a_class_that_the_script_does_not_name(result_of):
-    load = (
-        "results.append(ValueDecoder(use, {}, 'cpu').load(['record', 'library.Warm' + 'up', ['count', 1]], None, ''))"
+def test_an_output_of_transformers_that_a_hook_keeps_does_not_spoil_the_state(result_of):
+    before = (
+        "from transformers.modeling_outputs import BaseModelOutput\nkept = {}\nkeep = lambda x: kept.update(last=x)"
     )
+    text = lines(before, "keep(BaseModelOutput(torch.ones(1)))")
 
-    made = result_of(lines("from elastic_train.replica.script.state_encoding import ValueDecoder", after=load))[2]
+    assert result_of(text, restart=RESTART) == result_of(text)
 
-    assert made == [SimpleNamespace(count=1)]
+
+def test_an_edited_state_calls_nothing_and_replaces_no_function(result_of, monkeypatch):
+    before = (
+        "class Own:\n    size = property(len, results.append)\n    def note(self): results.append(self)\n"
+        "import library\nnote, a, b, c = Own().note, None, None, None"
+    )
+    edits = {
+        "use": 1,
+        "__name__": "other",
+        "a": ["named", "note"],
+        "b": ["record", "__main__.Own", ["size", 1]],
+        # This file is among the script's, and must not name that class.
+        "c": ["record", "library." + "warmup".title(), ["count", 1]],
+    }
+    load = ScriptState.load
+
+    def load_edited(self, tensors):
+        content = json.loads(tensors["json"].numpy().tobytes())
+        content |= {f"unseen file __main__ / {name}": value for name, value in edits.items()}
+        load(self, {"json": torch.frombuffer(bytearray(json.dumps(content).encode()), dtype=torch.uint8)})
+
+    monkeypatch.setattr(ScriptState, "load", load_edited)
+    text = lines(before, after="use(); results.extend([__name__, a, vars(b), c])")
+
+    assert result_of(text, restart=RESTART)[2] == ["__main__", None, {"size": 1}, SimpleNamespace(count=1)]
