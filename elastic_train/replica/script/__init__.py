@@ -32,6 +32,7 @@
 - ``unseen_changes``: notices and carries what the walk could not follow
 - ``namespaces``: compares its variables and objects with what they were before the loop, for that
 - ``marks``: what shows a change in a value
+- ``undoing``: takes back a change in a value
 - ``process_names``: tells which of its numbers seem to be about one process
 - ``log_files``: finds the files that its loop adds to
 - ``deputy``: lets another replica save if the first fails just then

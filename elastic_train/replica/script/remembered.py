@@ -9,10 +9,9 @@ from __future__ import annotations
 import ast
 import inspect
 import os
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -42,17 +41,15 @@ from elastic_train.replica.script.state_encoding import (
     MISSING,
     SCALARS,
     is_generator,
-    is_writable,
-    set_generator,
-    state_of,
 )
 from elastic_train.replica.script.statement_walk import TrainedParts
-from elastic_train.replica.script.unseen_changes import ScriptObjects, UnseenChanges
+from elastic_train.replica.script.undoing import Undo, undoing
+from elastic_train.replica.script.unseen_changes import ScriptObjects, UnseenChanges, Verdicts
 from elastic_train.replica.script.variables import OWN_TRAINER, is_installed, script_frames
 
 _PLAIN = (*SCALARS, np.ndarray, torch.Tensor)
-_LOOKED_AT, _MOST_NUMBERS = 16, 1 << 16
-"""The entries of a container that tell whether it is plain, and the largest tensor that each batch copies."""
+_LOOKED_AT = 16
+"""The entries of a container that tell whether it is plain."""
 _SEED = " (seed)"
 _NO_OBJECTS = ScriptObjects([], {})
 
@@ -80,14 +77,14 @@ class Remembered:
         self._training = {each.path for each, to in choice.needed.items() if _trains(to)}
         sums = [*self._variables.values(), *(each for each in choice.needed if is_generator(each.read()))]
         self._sums = {each.path: each for each in sums if choice.grows_with_batches(each)}
-        self.unseen = UnseenChanges(objects, loop, choice.uses, carried)
+        self.unseen = UnseenChanges(objects, loop, choice.verdicts(), carried)
         self._files = loop.files
         self._saving_lines = {each.places for each, _ in choice.asks_to_save()}
         generators = {path: each.read() for path, each in self._variables.items() if is_generator(each.read())}
         self._seeds = {path + _SEED: digest_of(each) for path, each in generators.items()}
         self._other_seeds: set[str] = set()
         """Of the generators that the sender of a state has seeded otherwise. This script then keeps its own numbers."""
-        self._undo: dict[str, tuple[Any, Callable[[], object]]] = {}
+        self._undo: dict[str, tuple[Any, Undo]] = {}
         """As ``_present_sums``, when the batch began."""
         self.has_made_no_step = False
         """Set it when ``run.step`` returns false."""
@@ -153,9 +150,9 @@ class Remembered:
         for file in self._files:
             if not file.closed:
                 file.flush()
-        undo, self._undo = self._undo if self.has_made_no_step else {}, {}
-        self.has_made_no_step = False
-        self.unseen.end_batch()
+        has_made_no_step, self.has_made_no_step = self.has_made_no_step, False
+        undo, self._undo = self._undo if has_made_no_step else {}, {}
+        self.unseen.end_batch(takes_back=has_made_no_step and passes == 1)
         if passes == 1:
             self._take_back(undo)
         for path, (before, _) in undo.items():
@@ -168,15 +165,14 @@ class Remembered:
     def release(self) -> None:
         """Let the script free them."""
         self._variables, self._undo, self._sums, self._seeds, self._files = {}, {}, {}, {}, set()
-        self.unseen = UnseenChanges(_NO_OBJECTS, Round(), {}, ())
+        self.unseen = UnseenChanges(_NO_OBJECTS, Round(), Verdicts({}, [], []), ())
 
-    def _present_sums(self) -> dict[str, tuple[Any, Callable[[], object]]]:
+    def _present_sums(self) -> dict[str, tuple[Any, Undo]]:
         """Return by path the value, and what takes back a change to that in place."""
-        self._sums |= self.unseen.sums
         values = {path: each.read() for path, each in self._sums.items()}
-        return {path: (value, _undoing(value)) for path, value in values.items()}
+        return {path: (value, undoing(value, self.unseen.name_of)) for path, value in values.items()}
 
-    def _take_back(self, sums: Mapping[str, tuple[Any, Callable[[], object]]]) -> None:
+    def _take_back(self, sums: Mapping[str, tuple[Any, Undo]]) -> None:
         for path, (before, undo_in_place) in sums.items():
             undo_in_place()
             if self._sums[path].read() is not before:
@@ -196,7 +192,7 @@ class _Choice:
         }
         self.needed: dict[Variable, str] = {}
         """With what depends on each."""
-        self.uses: dict[Variable, str] = {}
+        self._uses: dict[Variable, str] = {}
         """Likewise, of all variables that the result depends on, also of those that the walk has seen no change of."""
         self._read_later: dict[Variable, str] = {}
         """Likewise, of those that one step assigns and a later one reads."""
@@ -205,7 +201,7 @@ class _Choice:
         for effect in sorted(loop.effects, key=lambda each: each.what == SAVES):
             self._follow(effect.occasions, effect.what, lasts=True)
             self._follow(effect.data, effect.what, lasts=False)
-        self.uses = dict.fromkeys(sorted(loop.written | loop.logged, key=lambda each: each.path), REPORTS) | self.uses
+        self._uses = dict.fromkeys(sorted(loop.written | loop.logged, key=lambda each: each.path), REPORTS) | self._uses
         reported = [each for each in loop.changes if self.is_among(each, loop.written | loop.read_after)]
         self.histories = [each for each in reported if self._is_history(each) and each not in self.needed]
         for history in self.histories:
@@ -282,6 +278,15 @@ class _Choice:
                     "that before each use"
                 )
 
+    def verdicts(self) -> Verdicts:
+        guards = [each for each in self._loop.changes if self._is_guard(each) and type(each.read()) in SCALARS]
+        chosen = {*self.needed, *(each for each in self.wanted if type(each.read()) is not list)}
+        rest = (each for each in self._changes if each not in chosen and not self.travels(each))
+        unread = [
+            each for each in rest if self._adds_up(each) and not (self._is_guard(each) or self._is_of_first(each))
+        ]
+        return Verdicts(self._uses, unread, guards)
+
     def asks_to_save(self) -> list[tuple[Asked, Sources]]:
         """Return each with all conditions of its save."""
         saves = [each.occasions for each in self._loop.effects if each.what == SAVES]
@@ -339,7 +344,7 @@ class _Choice:
         self._drawn.update((what, each) for each in sources if isinstance(each, NextElement) and _trains(what))
         # Sorted, since all processes must come to the same message.
         for variable in sorted(_variables_in(sources), key=lambda each: each.path):
-            self.uses.setdefault(variable, what)
+            self._uses.setdefault(variable, what)
             if variable in self._loop.enumerated and (what != REPORTS or variable in sources):
                 self.needed.setdefault(variable, what)
             matters = lasts or variable in sources
@@ -579,26 +584,3 @@ def _is_plain(value: Any, depth: int = 3) -> bool:
         has_tensors = type(value) is list and any(type(each) in (torch.Tensor, np.ndarray) for each in entries)
         return not has_tensors and all(_is_plain(each, depth - 1) for each in entries)
     return type(value) in _PLAIN
-
-
-def _undoing(value: Any) -> Callable[[], object]:
-    """Return what takes back an addition to a list, a dict of lists or a small tensor, or a draw of numbers."""
-    if is_generator(value):
-        return partial(set_generator, value, state_of(value))
-    if type(value) in (dict, defaultdict) and len(value) <= _LOOKED_AT:
-        return partial(_call_all, [_undoing(each) for each in value.values() if type(each) is list])
-    if type(value) is list:
-        return partial(value.__delitem__, slice(len(value), None))
-    if (
-        type(value) is torch.Tensor
-        and value.numel() <= _MOST_NUMBERS
-        and is_writable(value)
-        and not value.is_inference()
-    ):
-        return partial(value.data.copy_, value.detach().clone())
-    return lambda: None
-
-
-def _call_all(functions: Iterable[Callable[[], object]]) -> None:
-    for each in functions:
-        each()

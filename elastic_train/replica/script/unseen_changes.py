@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import weakref
 from collections import defaultdict
-from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Hashable, Iterator, Mapping, Sequence
 from functools import partial
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
@@ -25,6 +25,7 @@ from elastic_train.replica.script.namespaces import Namespaces, is_plain_name, m
 from elastic_train.replica.script.process_names import is_about_process, is_tested
 from elastic_train.replica.script.scopes import Variable, Variables
 from elastic_train.replica.script.state_encoding import MISSING, SCALARS, is_generator, is_record
+from elastic_train.replica.script.undoing import Undo, undoing
 from elastic_train.replica.script.variables import (
     Found,
     attributes_of,
@@ -54,25 +55,33 @@ class ScriptObjects(NamedTuple):
     """Those of the model and the optimizers, by name. The weights may depend on each."""
 
 
+class Verdicts(NamedTuple):
+    """What the walk has found out about the variables."""
+
+    uses: Mapping[Variable, str]
+    """Those that the result depends on, each with what does."""
+    unread: Sequence[Variable]
+    """The sums and lists for which it has seen no such reader."""
+    guards: Sequence[Variable]
+    """Those that let something happen only once, as in ``if epoch != last:``."""
+
+
 class UnseenChanges:
     """A *search* makes that comparison. Make it when the script asks for its first batch."""
 
-    def __init__(
-        self, objects: ScriptObjects, loop: Round, uses: Mapping[Variable, str], carried: Container[int]
-    ) -> None:
-        """
-        Args:
-            uses: the variables that the result depends on, each with what does.
-            carried: as for ``Namespaces``.
-        """
+    def __init__(self, objects: ScriptObjects, loop: Round, verdicts: Verdicts, carried: Container[int]) -> None:
+        """``carried`` is as for ``Namespaces``."""
+        functions = {each.path: each.read() for each in verdicts.uses if type(each.read()) is FunctionType}
+        uses = dict.fromkeys(_used_by({**objects.hooks, **functions}), "the weights") | dict(verdicts.uses)
         # Only keys and ids are kept, since the script may free a model in its loop.
+        self._uses = {each.key: what for each, what in uses.items()}
+        self._uses_of_objects = dict(_objects_in(uses))
         self._targets, self._seen = {each.key for each in loop.targets}, {each.key for each in loop.changes}
+        self._seen -= {each.key for each in verdicts.unread if self._may_be_read(each)}
         self._seen_dicts = {id(each.owner) for each in loop.changes if is_container(each.owner)}
         self._kept = {each.key for each in loop.read_first | loop.read_after}
         """Those whose values outlast a round."""
-        uses = dict.fromkeys(_used_by(objects.hooks), "the weights") | dict(uses)
-        self._uses = {each.key: what for each, what in uses.items()}
-        self._uses_of_objects = dict(_objects_in(uses))
+        self._guards = verdicts.guards
         self._namespaces = Namespaces(objects.found, self._uses_of_objects, carried)
         self._first_tensors = weakref.WeakValueDictionary({id(each): each for _, each in self.tensors()})
         self._batches, self._next_at = 0, 0.0
@@ -82,8 +91,10 @@ class UnseenChanges:
         """The objects that the loop has made and that cannot be carried, with their numbers at the last search."""
         self._found: dict[str, Variable] = {}
         self._needs: dict[str, str] = {}
-        self.sums: dict[str, Variable] = {}
+        self._sums: dict[Hashable, Variable] = {}
         """Those to take back after a batch that has ended no step."""
+        self._before: list[tuple[Variable, Any, Undo]] = []
+        self._guards_before: list[Any] = []
 
     def tensors(self) -> Iterator[tuple[str, Numbers]]:
         """Yield those that the script has now, each by the path that it would have among the ``values``."""
@@ -93,9 +104,18 @@ class UnseenChanges:
         self._batches += 1
         if self._batches == 1:
             self._of_data = {(path, name) for path, names in self._namespaces.changed() for name in names}
+        self._before = [(each, value := each.read(), undoing(value, self.name_of)) for each in self._sums.values()]
+        self._guards_before = [each.read() for each in self._guards] if self._before else []
 
-    def end_batch(self) -> None:
-        # Each export of the state searches too. These are for ``sums``, and to end a run early.
+    def end_batch(self, *, takes_back: bool) -> None:
+        before, self._before = self._before, []
+        # What a guard has let happen, as to reset the meters, would not happen again.
+        if takes_back and all(each.read() is old for each, old in zip(self._guards, self._guards_before, strict=False)):
+            for variable, value, undo_in_place in before:
+                undo_in_place()
+                if variable.write and value is not MISSING and variable.read() is not value:
+                    variable.write(value)
+        # Each export of the state searches too. These are for the sums, and to end a run early.
         if (began := runtime.monotonic()) >= self._next_at or self._batches.bit_count() == 1:
             self.search()
             self._next_at = began + _TIME_PER_SEARCH * (runtime.monotonic() - began)
@@ -156,9 +176,14 @@ class UnseenChanges:
             # A count must not go back without what its object has done at that count.
             numbers = [each for each, value in values.items() if type(value) in (bool, int, float)]
             beside = numbers if variable.owner is not None else []
-            own = {path + _IN + each: scope(each) for each in (name, *beside)}
-            self.sums |= {at: each for at, each in own.items() if each.key not in self._seen}
+            others = [each for each in map(scope, beside) if each.key not in self._seen]
+            self._sums |= {each.key: each for each in (variable, *others)}
         return key
+
+    def _may_be_read(self, variable: Variable) -> bool:
+        """Return whether it may be so where the walk could not follow."""
+        is_of_module = issubclass(type(variable.owner), nn.Module)
+        return is_of_module or variable.key in self._uses or id(variable.owner) in self._uses_of_objects
 
     def _is_seen(self, variable: Variable) -> bool:
         return variable.key in self._seen or id(variable.read()) in self._seen_dicts
@@ -202,9 +227,8 @@ class UnseenChanges:
             return True
         if type(value) in (torch.Tensor, np.ndarray):
             is_of_pass = getattr(value, "grad_fn", None) is not None
-            return id(value) in self._first_tensors or math.prod(value.shape) <= (
-                _MOST_NUMBERS if is_of_pass else most_numbers
-            )
+            most_numbers = _MOST_NUMBERS if is_of_pass else most_numbers
+            return id(value) in self._first_tensors or math.prod(value.shape) <= most_numbers
         if not depth or not (is_record(value) or is_container(value) or type(value) is set):
             return False
         entries = members_of(value).values() if is_record(value) else ends_of(value)
@@ -232,7 +256,7 @@ class UnseenChanges:
 
 
 def _used_by(hooks: Mapping[str, Any]) -> Iterator[Variable]:
-    """Yield one for each hook of the script, and the variables that it names."""
+    """Yield the variables that the script's functions among them name, and one for each of its objects."""
     variables = Variables()
     for name, hook in hooks.items():
         if type(hook) is not FunctionType:

@@ -124,6 +124,14 @@ CHANGED = {
         "pool = Pool()",
         top="scale = -pool * pool.n",
     ),
+    "a list that only a lambda reads": lines(
+        "log = []\nweight = lambda: 1 + len(log)", "log.append(step)", top="scale = weight()"
+    ),
+    "a tensor that only a library reads": lines(
+        "import library\nsums = library.Sums({'a': library.Sum()}); sums['a'].total = torch.zeros(())",
+        "sums.add(step)",
+        after="results.extend(map(float, map(library.Sum.get, sums.values())))",
+    ),
     "a latch beside its count": lines(
         "class Own:\n    n, phase = 0, 'early'\n    def __neg__(self):\n        self.n += 1\n"
         "        if self.n == 3: self.phase = 'late'\n        return len(self.phase)\nown = Own()",
@@ -249,22 +257,38 @@ def test_a_change_in_the_last_step_before_a_restart_is_found(result_of):
     assert result_of(text, restart=RESTART) == result_of(text)
 
 
-def test_a_batch_that_ends_no_step_is_not_counted_once_a_search_has_found_the_count(run_as_launched, monkeypatch):
+COUNTED = {
+    "by partial": (METER + "add = functools.partial((meter := Meter()).add, 1)", "add()", "meter.total"),
+    "in a defaultdict": (METER + "own = collections.defaultdict(Meter)", "own[0].add(1)", "own[0].total"),
+    "in a logger": (LOGGER, "logger.update(a=1)", "logger.a.total"),
+    "a number by a computed key": ("own = collections.Counter()", "own[min('a')] += 1", "own['a']"),
+    "in an array": ("import numpy\nown = numpy.zeros(2)", "own[run.step_number % 2] += 1", "own.sum()"),
+}
+
+
+@pytest.fixture
+def with_batches_taken_over(run_as_launched, monkeypatch):
+    """Runs lines in which the first batch of each step stands for one that a survivor has taken over."""
     end_batch = Remembered.end_batch
-    # The first batch of each step stands for one that a survivor has taken over.
     monkeypatch.setattr(Remembered, "end_batch", lambda self, _: end_batch(self, 1))
-    before = METER + "add = functools.partial((meter := Meter()).add, 1)"
+    header = "_ in run.batches(range(50), 2, accumulate=2)"
+    return lambda *parts, **named: run_as_launched(TOP + lines(*parts, **named, header=header))["results"]
 
-    text = lines(
-        before,
-        "results.append(meter.total)",
-        top="scale = add()",
-        header="_ in run.batches(range(50), 2, accumulate=2)",
-    )
 
-    first, *_, last = run_as_launched(TOP + text)["results"]
+@pytest.mark.parametrize("kind", COUNTED)
+def test_a_batch_that_ends_no_step_is_not_counted_once_a_search_has_found_the_count(kind, with_batches_taken_over):
+    before, change, count = COUNTED[kind]
+
+    first, *_, last = with_batches_taken_over(before, f"results.append({count})", top=f"{change}; scale = {count}")
 
     assert last - first == STEPS - 1
+
+
+def test_a_reset_that_a_guard_allows_once_is_not_taken_back(with_batches_taken_over):
+    before = METER + "own, last = collections.defaultdict(Meter), 0"
+    top = "if run.step_number // 5 != last: last = run.step_number // 5; own = collections.defaultdict(Meter)"
+
+    assert with_batches_taken_over(before, "results.append(own[0].add(1))", top=top)[-4:] == [5, 1, 2, 3]
 
 
 def test_a_generator_without_a_seed_keeps_its_own_numbers(result_of):
