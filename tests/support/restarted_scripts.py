@@ -42,8 +42,20 @@ class Sum(torch.nn.Module):
     def add(self, x): self.total += x
     def get(self): return self.total
 class Sums(torch.nn.ModuleDict):
+    is_sorted, order = False, None
     def add(self, x):
-        for each in self.values(): each.add(x)
+        if self.is_sorted:
+            for name in self.order: getattr(self, name).add(x)
+        else:
+            for each in self.values(): each.add(x)
+            self.order, self.is_sorted = sorted(self), True
+class Log(torch.nn.Module):
+    def __init__(self): super().__init__(); self.rows = []
+class Logs(torch.nn.ModuleList):
+    is_joined = False
+    def add(self, x):
+        for each in list(self)[: 1 if self.is_joined else None]: each.rows.append(x)
+        self[1].rows, self.is_joined = self[0].rows, True
 class Controller:
     def __init__(self): self.updates, self._value, self.cache, self.began = 0, 1, None, time.time()
     @property

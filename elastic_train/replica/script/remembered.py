@@ -175,7 +175,7 @@ class Remembered:
     def _take_back(self, sums: Mapping[str, tuple[Any, Undo]]) -> None:
         for path, (before, undo_in_place) in sums.items():
             undo_in_place()
-            if self._sums[path].read() is not before:
+            if before is not MISSING and self._sums[path].read() is not before:
                 _write(self._sums[path], before)
 
 
@@ -184,7 +184,9 @@ class _Choice:
 
     def __init__(self, loop: Round, carried: Container[int]) -> None:
         self._loop, self._carried = loop, carried
-        caches = {each for key in filter(self._is_key, loop.changes) for each in (key, *self._controlled_by(key))}
+        keys = list(filter(self._is_key, loop.changes))
+        tables = (each for key in keys for each in self._controlled_by(key))
+        caches = {*keys, *(each for each in tables if not _adds_to_itself(each, loop.changes[each]))}
         self._changes = {
             each: changes
             for each, changes in loop.changes.items()
@@ -279,12 +281,11 @@ class _Choice:
                 )
 
     def verdicts(self) -> Verdicts:
-        guards = [each for each in self._loop.changes if self._is_guard(each) and type(each.read()) in SCALARS]
+        guards = [each for each in self._loop.changes if self._is_guard(each) and not self._is_of_library(each)]
         chosen = {*self.needed, *(each for each in self.wanted if type(each.read()) is not list)}
         rest = (each for each in self._changes if each not in chosen and not self.travels(each))
-        unread = [
-            each for each in rest if self._adds_up(each) and not (self._is_guard(each) or self._is_of_first(each))
-        ]
+        rest = (each for each in rest if self._adds_up(each) or not self._is_of_library(each))
+        unread = [each for each in rest if not (self._is_guard(each) or self._is_of_first(each))]
         return Verdicts(self._uses, unread, guards)
 
     def asks_to_save(self) -> list[tuple[Asked, Sources]]:
@@ -389,8 +390,7 @@ class _Choice:
                 yield other
 
     def _adds_up(self, variable: Variable) -> bool:
-        changes = self._changes.get(variable, ())
-        return variable.read() is not MISSING and any(each.is_arithmetic and variable in each.data for each in changes)
+        return _adds_to_itself(variable, self._changes.get(variable, ()))
 
     def _is_guard(self, variable: Variable) -> bool:
         """Return whether its own value decides when it changes."""
@@ -551,6 +551,12 @@ def _calls(line: ast.AST, name: str) -> bool:
 def _variables_in(sources: Sources) -> set[Variable]:
     untested = (each.variable if isinstance(each, Tested) else each for each in sources)
     return {each for each in untested if isinstance(each, Variable)}
+
+
+def _adds_to_itself(variable: Variable, changes: Iterable[Assignment]) -> bool:
+    """An entry of a dict may begin with a default."""
+    is_there = variable.read() is not MISSING or issubclass(type(variable.owner), dict)
+    return is_there and any(each.is_arithmetic and variable in each.data for each in changes)
 
 
 def _may_be_missed(change: Assignment) -> bool:

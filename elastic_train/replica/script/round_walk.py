@@ -198,6 +198,8 @@ class _Walk(StatementWalk):
         if isinstance(call.func, ast.Attribute) and call.func.attr == "__next__":
             call = ast.copy_location(ast.Call(ast.Name("next"), [call.func.value], []), call)
         function, receiver = self._callee(call.func)
+        if member := self._member_asked_by(call, receiver):
+            return member
         given = list(map(self._value, call.args))
         named = {each.arg or "": self._value(each.value) for each in call.keywords}
         results = [self._call_of(call, function, receiver, given, named)]
@@ -209,6 +211,17 @@ class _Walk(StatementWalk):
                         results.append(self._call_of(call, *each, given, named))
             self._is_in_candidate = was_in_candidate
         return any_of(results)
+
+    def _member_asked_by(self, call: ast.Call, receiver: Traced | None) -> Traced | None:
+        """Return it for a dict's ``get``, and for ``getattr`` with a constant."""
+        match call.func, call.args:
+            case ast.Attribute(whole, "get"), [key, *default] if receiver and issubclass(type(receiver.known), dict):
+                member = self._part_of(receiver, ast.Subscript(whole, key))
+            case ast.Name("getattr"), [whole, ast.Constant(str(name)), *default]:
+                member = self._value(ast.Attribute(whole, name))
+            case _:
+                return None
+        return member._replace(sources=member.sources | self._sources(default))
 
     def _other_callees(
         self, name: str, function: Traced, receiver: Traced | None

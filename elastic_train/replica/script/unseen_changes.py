@@ -61,7 +61,7 @@ class Verdicts(NamedTuple):
     uses: Mapping[Variable, str]
     """Those that the result depends on, each with what does."""
     unread: Sequence[Variable]
-    """The sums and lists for which it has seen no such reader."""
+    """Those that change, and for which it has seen no such reader."""
     guards: Sequence[Variable]
     """Those that let something happen only once, as in ``if epoch != last:``."""
 
@@ -72,13 +72,19 @@ class UnseenChanges:
     def __init__(self, objects: ScriptObjects, loop: Round, verdicts: Verdicts, carried: Container[int]) -> None:
         """``carried`` is as for ``Namespaces``."""
         functions = {each.path: each.read() for each in verdicts.uses if type(each.read()) is FunctionType}
-        uses = dict.fromkeys(_used_by({**objects.hooks, **functions}), "the weights") | dict(verdicts.uses)
+        hidden = dict.fromkeys(_used_by({**objects.hooks, **functions}), "the weights")
+        uses, hidden_keys = hidden | dict(verdicts.uses), {each.key for each in hidden}
         # Only keys and ids are kept, since the script may free a model in its loop.
         self._uses = {each.key: what for each, what in uses.items()}
         self._uses_of_objects = dict(_objects_in(uses))
         self._targets, self._seen = {each.key for each in loop.targets}, {each.key for each in loop.changes}
-        self._seen -= {each.key for each in verdicts.unread if self._may_be_read(each)}
         self._seen_dicts = {id(each.owner) for each in loop.changes if is_container(each.owner)}
+        for each in verdicts.unread:
+            # It may have a reader where the walk could not follow.
+            if each.key in hidden_keys or id(each.owner) in self._uses_of_objects or isinstance(each.owner, nn.Module):
+                self._seen.discard(each.key)
+                self._seen_dicts.discard(id(each.owner))
+        self._seen -= {each.key for each in loop.changes if _is_metric(each.owner)}
         self._kept = {each.key for each in loop.read_first | loop.read_after}
         """Those whose values outlast a round."""
         self._guards = verdicts.guards
@@ -180,11 +186,6 @@ class UnseenChanges:
             self._sums |= {each.key: each for each in (variable, *others)}
         return key
 
-    def _may_be_read(self, variable: Variable) -> bool:
-        """Return whether it may be so where the walk could not follow."""
-        is_of_module = issubclass(type(variable.owner), nn.Module)
-        return is_of_module or variable.key in self._uses or id(variable.owner) in self._uses_of_objects
-
     def _is_seen(self, variable: Variable) -> bool:
         return variable.key in self._seen or id(variable.read()) in self._seen_dicts
 
@@ -204,6 +205,8 @@ class UnseenChanges:
     def _stays(self, variable: Variable, *, has_count: bool, has_rest: bool) -> bool:
         """``has_rest``: whether its object has another change that cannot travel."""
         value, is_own = variable.read(), _is_of_script(variable)
+        if _is_metric(variable.owner):
+            return has_rest
         # It may tell how large a cache is, or that a file is open.
         if has_rest and (not is_own or (type(value) in SCALARS and is_tested(variable))):
             return True
@@ -272,6 +275,13 @@ def _objects_in(uses: Mapping[Variable, str]) -> Iterator[tuple[int, str]]:
     for found in reached_from({each.path: each.read() for each in uses}, ()):
         inner = modules_of(found.value) if issubclass(type(found.value), nn.Module) else [("", found.value)]
         yield from ((id(each), by_path[found.way()[0].path]) for _, each in inner)
+
+
+def _is_metric(value: Any) -> bool:
+    """Return whether it is a library's module without weights. Its flags say how it keeps its sums, so all travel."""
+    kinds = (each for each in type(value).__mro__ if issubclass(each, nn.Module))
+    is_of_library = any(is_followed(each) and not is_of_script(each) for each in kinds)
+    return is_of_library and not any(each._parameters or each._buffers for _, each in modules_of(value))
 
 
 def _is_code(value: Any) -> bool:

@@ -353,6 +353,10 @@ CARRIED = {
     "a library's mean": lines(
         "import library\nown = library.Controller()", "own.update()", after="results.append(own.value)"
     ),
+    "a total by get": lines("own = {}", "own['a'] = own.get('a', 0) + step", after="results.append(dict(own))"),
+    "a total by default": lines(
+        "own = collections.defaultdict(int)", "own['a'] += step", after="results.append(dict(own))"
+    ),
     "a total": lines("total = 0", "total += step", after="results.append(total)"),
     "the last measure": lines("last = None", "if step % 99 == 5: last = measure()", after="results.append(last)"),
 }

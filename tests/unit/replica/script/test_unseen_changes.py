@@ -132,6 +132,11 @@ CHANGED = {
         "sums.add(step)",
         after="results.extend(map(float, map(library.Sum.get, sums.values())))",
     ),
+    "metrics that share their state": lines(
+        "import library\nlogs = library.Logs([library.Log(), library.Log()])",
+        "logs.add(step)",
+        after="results.extend(logs[1].rows)",
+    ),
     "a latch beside its count": lines(
         "class Own:\n    n, phase = 0, 'early'\n    def __neg__(self):\n        self.n += 1\n"
         "        if self.n == 3: self.phase = 'late'\n        return len(self.phase)\nown = Own()",
@@ -195,6 +200,11 @@ LEFT_ALONE = {
         "if own.bar is None: own.bar = tqdm(total=12)\nown.bar.update()",
         top="scale = own.two",
         after="own.bar.close()",
+    ),
+    "with its epoch": lines(
+        "own = types.SimpleNamespace(two=2)",
+        "if run.epoch != getattr(own, 'epoch', None): own.epoch, own.bar = run.epoch, slice(0)\nuse(own.bar)",
+        top="scale = own.two",
     ),
     "a tensor that torch cannot read": lines("bits = torch.empty(4, dtype=torch.bits16)"),
     "a clock": lines(
@@ -262,6 +272,8 @@ COUNTED = {
     "in a defaultdict": (METER + "own = collections.defaultdict(Meter)", "own[0].add(1)", "own[0].total"),
     "in a logger": (LOGGER, "logger.update(a=1)", "logger.a.total"),
     "a number by a computed key": ("own = collections.Counter()", "own[min('a')] += 1", "own['a']"),
+    "by a constant one": ("own = collections.defaultdict(int)", "own['a'] += 1", "own['a']"),
+    "by get": ("own = {}", "own['a'] = own.get('a', 0) + 1", "own['a']"),
     "in an array": ("import numpy\nown = numpy.zeros(2)", "own[run.step_number % 2] += 1", "own.sum()"),
 }
 
@@ -272,7 +284,7 @@ def with_batches_taken_over(run_as_launched, monkeypatch):
     end_batch = Remembered.end_batch
     monkeypatch.setattr(Remembered, "end_batch", lambda self, _: end_batch(self, 1))
     header = "_ in run.batches(range(50), 2, accumulate=2)"
-    return lambda *parts, **named: run_as_launched(TOP + lines(*parts, **named, header=header))["results"]
+    return lambda *parts, **named: run_as_launched(TOP + lines(*parts, **named, header=header), out=None)["results"]
 
 
 @pytest.mark.parametrize("kind", COUNTED)
