@@ -285,7 +285,7 @@ class _Choice:
         chosen = {*self.needed, *(each for each in self.wanted if type(each.read()) is not list)}
         rest = (each for each in self._changes if each not in chosen and not self.travels(each))
         rest = (each for each in rest if self._adds_up(each) or not self._is_of_library(each))
-        unread = [each for each in rest if not (self._is_guard(each) or self._is_of_first(each))]
+        unread = [each for each in rest if not (self._is_guard(each) or self._is_of_first(each) or self._sets_up(each))]
         return Verdicts(self._uses, unread, guards)
 
     def asks_to_save(self) -> list[tuple[Asked, Sources]]:
@@ -451,8 +451,11 @@ class _Choice:
         if variable not in self._changes or self._is_guard(variable) or self._is_of_first(variable):
             return False
         is_rare = all(self._varies(each.conditions) for each in self._changes[variable])
-        sets_up = any(map(_is_unset, self._companions(variable))) or variable in _variables_in(self._loop.configuring)
-        return (is_rare or self._adds_up(variable)) and not sets_up
+        return (is_rare or self._adds_up(variable)) and not self._sets_up(variable)
+
+    def _sets_up(self, variable: Variable) -> bool:
+        """Return whether a restarted script that had it would not make something, or not configure the model."""
+        return any(map(_is_unset, self._companions(variable))) or variable in _variables_in(self._loop.configuring)
 
     def _is_total(self, variable: Variable) -> bool:
         """Return whether it is a sum that only the first replica keeps, over the whole run."""
@@ -477,8 +480,7 @@ class _Choice:
         others = {each for each, own in self._loop.changes.items() if resets & {change.conditions for change in own}}
         others |= {*self._controlled_by(variable), *(_variables_in(beside) & self._loop.changes.keys())}
         is_alone = any(each not in self._changes or type(each.read()) in (list, deque, dict) for each in others)
-        sets_up = any(map(_is_unset, self._companions(variable))) or variable in _variables_in(self._loop.configuring)
-        return not (Origin.CLOCK in beside or is_alone or sets_up or is_about_process(variable))
+        return not (Origin.CLOCK in beside or is_alone or self._sets_up(variable) or is_about_process(variable))
 
     def _is_key(self, variable: Variable) -> bool:
         """Return whether it tells a module or a library that a table is large enough, as with RoPE."""

@@ -202,8 +202,10 @@ LEFT_ALONE = {
         after="own.bar.close()",
     ),
     "with its epoch": lines(
-        "own = types.SimpleNamespace(two=2)",
-        "if run.epoch != getattr(own, 'epoch', None): own.epoch, own.bar = run.epoch, slice(0)\nuse(own.bar)",
+        "class Own:\n    two, bar = 2, None\n    def show(self, epoch):\n"
+        "        if epoch != getattr(self, 'epoch', None): self.epoch, self.bar = epoch, slice(0)\n"
+        "        use(self.bar.stop)\nown = Own()",
+        "own.show(run.epoch)",
         top="scale = own.two",
     ),
     "a tensor that torch cannot read": lines("bits = torch.empty(4, dtype=torch.bits16)"),
