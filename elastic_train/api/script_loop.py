@@ -157,6 +157,7 @@ class ScriptLoop:
                 "several steps with repeat=STEPS"
             )
         with self._on_host(), self._guards.other_optimizers.in_the_run():
+            self._guards.remembered.before_step()
             is_new = self._take_pass(loss, weight)
             if not (is_new or self._is_warming_up):
                 self._guards.once_a_step.watch(self.step_number)

@@ -93,9 +93,9 @@ def test_a_replica_that_fails_after_a_finished_stage_is_told_why_and_its_peer_ke
                     for batch in run.batches(torch.ones(50, 1), 2):
                         (loss := model(batch).sum()).backward()
                         if run.step(loss) and run.step_number > 2:
-                            # By a name that the run cannot follow, or it would carry the list.
-                            globals()["late"].append(loss.item())
-                print(sum(late) / len(late))
+                            # The run cannot carry these, and the list is only printed.
+                            late.append(slice(loss.item()))
+                print(sum(each.stop for each in late) / len(late))
             """
         )
     )

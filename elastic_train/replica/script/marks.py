@@ -13,20 +13,24 @@ from typing import Any
 import numpy as np
 import torch
 
-from elastic_train.replica.script.state_encoding import SCALARS, is_generator, state_of
+from elastic_train.replica.script.state_encoding import SCALARS, flat_copy, is_generator, state_of
 from elastic_train.replica.script.variables import MOST_ENTRIES
 from elastic_train.tensors.samples import memory_of, some_numbers
 
-_MOST_BYTES, _MOST_SCALARS, _MOST_OTHERS = 1 << 26, 1 << 20, 1 << 10
-"""Of an array, and entries of a container. A larger one is likely to be data, and only a part of it is looked at."""
 _CONTAINERS = (dict, list, tuple, deque, set)
+_DEPTH, _SAMPLES = 2, 64
+_BYTES_OF_SCALAR, _BYTES_OF_OTHER = 64, 1 << 13
+"""A checksum of so many takes as long as the look at one entry."""
 
 
-def mark_of(value: Any, carried: Container[int], path_of: Callable[[Any], str], depth: int = 2) -> Any:
+def mark_of(
+    value: Any, carried: Container[int], path_of: Callable[[Any], str], *, is_whole: bool, depth: int = _DEPTH
+) -> Any:
     """
     Args:
         carried: the ids of the objects and the memory of the tensors that need none.
         path_of: tells objects apart.
+        is_whole: whether to read all of it, or only samples.
     """
     kind = type(value)
     if kind in SCALARS:
@@ -36,17 +40,30 @@ def mark_of(value: Any, carried: Container[int], path_of: Callable[[Any], str], 
         if id(value) in carried or is_generator(value):
             return None
         if kind in (torch.Tensor, np.ndarray):
-            return None if memory_of(value) in carried else _mark_of_numbers(value)
+            return None if memory_of(value) in carried else _mark_of_numbers(value, is_whole=is_whole)
         if not issubclass(kind, _CONTAINERS):
-            return kind, path_of(value)
-        base: Any = _base_of(value)
-        size = base.__len__(value)
-        if size <= _MOST_SCALARS and all(type(each) in SCALARS for each in ends_of(value)):
-            with suppress(TypeError):
-                return kind, size, hash(tuple(dict.values(value) if base is dict else base.__iter__(value)))
-        entries = ends_of(value, _MOST_OTHERS if depth > 1 else MOST_ENTRIES) if depth else []
-        return kind, size, [mark_of(each, carried, path_of, depth - 1) for each in entries]
+            return kind, path_of(value), is_table(value) and value.shape
+        size = _base_of(value).__len__(value)
+        entries = ends_of(value, size + 1 if is_whole else MOST_ENTRIES) if depth else []
+        if set(map(type, entries)) <= SCALARS:
+            return kind, size, hash(tuple(entries))
+        return kind, size, [mark_of(each, carried, path_of, is_whole=is_whole, depth=depth - 1) for each in entries]
     return None
+
+
+def cost_of(value: Any, depth: int = _DEPTH) -> int:
+    """Return about that of reading it whole, in bytes."""
+    with suppress(Exception):
+        if type(value) in (torch.Tensor, np.ndarray):
+            return _BYTES_OF_OTHER + int(value.nbytes)
+        if depth and issubclass(type(value), _CONTAINERS) and (ends := ends_of(value)):
+            return sum(cost_of(each, depth - 1) for each in ends) * int(_base_of(value).__len__(value)) // len(ends)
+    return _BYTES_OF_SCALAR if type(value) in SCALARS else _BYTES_OF_OTHER
+
+
+def is_table(value: Any) -> bool:
+    """As pandas has."""
+    return hasattr(type(value), "to_csv")
 
 
 def digest_of(generator: Any) -> int:
@@ -69,14 +86,16 @@ def _base_of(container: Any) -> Any:
     return next(each for each in _CONTAINERS if issubclass(type(container), each))
 
 
-def _mark_of_numbers(value: Any) -> Any:
+def _mark_of_numbers(value: Any, *, is_whole: bool) -> Any:
     if type(value) is np.ndarray:
         if value.dtype.kind not in "biuf" or not value.flags.writeable:
             return None
-        part = value if value.nbytes <= _MOST_BYTES else value.flat[:: value.size // _MOST_OTHERS]
+        part = value if is_whole else value.flat[:: 1 + value.size // _SAMPLES]
         return value.shape, zlib.crc32(np.ascontiguousarray(part).data)
     # A library that offloads frees the memory of a tensor that stays.
     if value.layout != torch.strided or value.is_nested or value.is_complex() or not memory_of(value):
         return value.shape
+    if is_whole:
+        return value.shape, zlib.crc32(flat_copy(value.detach()).view(torch.uint8).numpy().data)
     version = None if value.is_inference() else value._version
     return value.shape, version, some_numbers([value]) if value.is_contiguous() else memory_of(value)

@@ -8,6 +8,7 @@ import weakref
 from argparse import Namespace
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from functools import partial
+from itertools import accumulate
 from types import FrameType, FunctionType, SimpleNamespace
 from typing import Any
 
@@ -15,7 +16,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from elastic_train.replica.script.marks import digest_of, mark_of
+from elastic_train.replica.script.marks import cost_of, digest_of, mark_of
 from elastic_train.replica.script.scopes import Scope, Variables, static_attribute
 from elastic_train.replica.script.state_encoding import MISSING, is_generator
 from elastic_train.replica.script.variables import (
@@ -35,6 +36,8 @@ from elastic_train.replica.script.variables import (
 )
 from elastic_train.tensors.samples import Numbers
 
+_MOST_READ = 1 << 25
+"""The bytes that a comparison reads, of the smallest values. The others are likely to be data, and are sampled."""
 DEFAULTS = "__defaults__"
 """Of a function, which may count in one."""
 _Contents = tuple[Mapping[str, Any], Scope]
@@ -69,6 +72,7 @@ class Namespaces:
                     self._contents[path] = partial(self._of_object, path)
         for name, own in files.items():
             self._contents[f"file {name}"] = partial(self._of_file, own)
+        self._sampled = set(self._largest())
         self._first = {path: self._marks(path) for path in self._contents}
         self._first_tables = {path: self._tables(path) for path in self._contents}
 
@@ -136,12 +140,29 @@ class Namespaces:
         return own, lambda name: of_call(name) if of_call and name in cells else attribute(name)
 
     def _marks(self, path: str) -> dict[str, Any]:
-        values = list(self._contents[path]()[0].items())
-        return {
-            name: digest_of(each) if is_generator(each) else mark_of(each, self._carried, self.path_of)
-            for name, each in values
-            if is_plain_name(name)
-        }
+        marks = {}
+        for name, value in list(self._contents[path]()[0].items()):
+            if is_plain_name(name):
+                # One that has grown differs anyway.
+                is_whole = (path, name) not in self._sampled and cost_of(value) <= _MOST_READ
+                marks[name] = (
+                    digest_of(value)
+                    if is_generator(value)
+                    else mark_of(value, self._carried, self.path_of, is_whole=is_whole)
+                )
+        return marks
+
+    def _largest(self) -> Iterator[tuple[str, str]]:
+        """Yield the paths and names of the containers and tensors that go beyond ``_MOST_READ``."""
+        costs = [
+            (cost_of(value), path, name)
+            for path, contents in self._contents.items()
+            for name, value in list(contents()[0].items())
+            if is_plain_name(name) and (is_container(value) or type(value) in (set, torch.Tensor, np.ndarray))
+        ]
+        costs.sort()
+        totals = accumulate(cost for cost, _, _ in costs)
+        return ((path, name) for total, (_, path, name) in zip(totals, costs, strict=True) if total > _MOST_READ)
 
     def _tables(self, path: str) -> list[Any]:
         own = attributes_of(self._objects[path]()) if path in self._objects else {}

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import ast
 import sys
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Collection, Iterator
 from enum import Enum, auto
 from functools import lru_cache
 
@@ -14,61 +15,80 @@ from elastic_train.replica.script.source_walk import name_of
 from elastic_train.replica.script.variables import attributes_of, is_installed, script_frames
 
 CLOCKS = ("time", "monotonic", "perf_counter", "time_ns", "now")
+_CONFIGURING = ("train", "eval", "apply", "requires_grad_", "to", "setattr", "gradient_checkpointing_enable")
+_STARTING = ("init", "open", "start", "watch")
 
 
-class _Role(Enum):
-    TESTED = auto()
+class Role(Enum):
+    """Of a name, in some line."""
+
     OF_PROCESS = auto()
+    """It is read from a clock, is set by a signal's handler, or lets the script configure something once."""
+    ONCE = auto()
+    """It lets some call happen once, as in ``if n == 0:``."""
+    CALLS_METHOD = auto()
+    """It decides on a call of its own object, which may assign any attribute."""
 
 
-def is_about_process(variable: Variable) -> bool:
-    """Return whether it is read from a clock, or may begin a set-up that each process needs, as in ``if n == 0:``."""
-    return _has_role(variable, _Role.OF_PROCESS)
+def configures(function: str) -> bool:
+    """Return whether a call by this name does something to a model that no state has."""
+    return function in _CONFIGURING or function.startswith(("register_", "set_", "enable_", "disable_"))
 
 
-def is_tested(variable: Variable) -> bool:
-    """Return whether it decides on a block with a call."""
-    return _has_role(variable, _Role.TESTED)
-
-
-def _has_role(variable: Variable, role: _Role) -> bool:
+def roles_of(variable: Variable) -> set[Role | str]:
+    """Return them together with the names that are assigned or called in the blocks on which it decides."""
     kind = variable.owner if issubclass(type(variable.owner), type) else type(variable.owner)
     modules = [*(each.__module__ for each in kind.__mro__), variable.path.rpartition(".")[0]]
     files = {str(attributes_of(sys.modules.get(each)).get("__file__", "")) for each in modules} - {""}
     files |= {each.f_code.co_filename for each in script_frames()}
     of_owner = [f"{each}.{variable.name}" for each in ("", *(each.__name__ for each in kind.__mro__))]
     names = [variable.name] if variable.owner is None else of_owner
-    return any((name, role) in _roles_in(each) for each in files if not is_installed(each) for name in names)
+    return {
+        role for each in files if not is_installed(each) for name in names for role in _roles_in(each).get(name, ())
+    }
 
 
 @lru_cache(64)
-def _roles_in(file: str) -> set[tuple[str, _Role]]:
+def _roles_in(file: str) -> dict[str, set[Role | str]]:
     """A name is that of a variable, ``Class.name`` for one of ``self``, or ``.name`` for any other member."""
-    roles = set()
-    nodes: list[tuple[ast.AST, str, set[str]]] = [(tree_of(file), "", set())]
+    roles, tree = defaultdict[str, set[Role | str]](set), tree_of(file)
+    calls = (each for each in ast.walk(tree) if isinstance(each, ast.Call) and name_of(each.func) == "signal")
+    handlers = {name_of(each.args[-1]) for each in calls if each.args}
+    nodes: list[tuple[ast.AST, str, set[str]]] = [(tree, "", set())]
     for node, kind, parameters in nodes:
-        for each, role in _roles_by(node):
+        for each, own in _roles_by(node, handlers):
             if isinstance(each, ast.Attribute):
-                roles.add((f"{kind if name_of(each.value) == 'self' else ''}.{each.attr}", role))
+                roles[f"{kind if name_of(each.value) == 'self' else ''}.{each.attr}"].update(own)
             elif isinstance(each, ast.Subscript):
-                roles.add((f".{getattr(each.slice, 'value', '')}", role))
+                roles[f".{getattr(each.slice, 'value', '')}"].update(own)
             elif name_of(each) not in parameters:
-                roles.add((name_of(each), role))
-        own = {each.arg for each in node.args.args} if isinstance(node, ast.FunctionDef) else parameters
-        nodes += [
-            (each, node.name if isinstance(node, ast.ClassDef) else kind, own) for each in ast.iter_child_nodes(node)
-        ]
+                roles[name_of(each)].update(own)
+        around = node.name if isinstance(node, ast.ClassDef) else kind
+        inner = {each.arg for each in node.args.args} if isinstance(node, ast.FunctionDef) else parameters
+        nodes += [(each, around, inner) for each in ast.iter_child_nodes(node)]
     return roles
 
 
-def _roles_by(line: ast.AST) -> Iterator[tuple[ast.AST, _Role]]:
+def _roles_by(line: ast.AST, handlers: set[str]) -> Iterator[tuple[ast.AST, Collection[Role | str]]]:
     match line:
         case ast.Assign(targets, ast.Call(function)) if name_of(function) in CLOCKS:
-            yield from ((each, _Role.OF_PROCESS) for each in targets)
-        case ast.If(test, body) if any(isinstance(each, ast.Call) for line in body for each in ast.walk(line)):
+            yield from ((each, {Role.OF_PROCESS}) for each in targets)
+        case ast.FunctionDef(name) if name in handlers:
+            yield from ((each, {Role.OF_PROCESS}) for each in ast.walk(line) if _is_assigned(each))
+        case ast.If(test, body):
+            inner = [each for own in body for each in ast.walk(own)]
+            calls = [each.func for each in inner if isinstance(each, ast.Call)]
+            objects = [each.value for each in calls if isinstance(each, ast.Attribute)]
+            changed: set[Role | str] = set(map(name_of, [*filter(_is_assigned, inner), *objects]))
+            sets_up = any(configures(name) or name in _STARTING for name in map(name_of, calls))
+            once: set[Role | str] = {Role.ONCE, Role.OF_PROCESS} if sets_up else {Role.ONCE} if calls else set()
             for part in ast.walk(test):
-                yield part, _Role.TESTED
-                yield from ((each, _Role.OF_PROCESS) for each in _tested_for_once(part))
+                yield part, changed | {Role.CALLS_METHOD} if "self" in changed else changed
+                yield from ((each, once) for each in _tested_for_once(part))
+
+
+def _is_assigned(node: ast.AST) -> bool:
+    return isinstance(getattr(node, "ctx", None), ast.Store)
 
 
 def _tested_for_once(test: ast.AST) -> list[ast.expr]:

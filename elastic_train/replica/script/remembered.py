@@ -33,7 +33,7 @@ from elastic_train.replica.script.dependence import (
 )
 from elastic_train.replica.script.liveness import is_variable_live, line_of, lines_around, loops_after
 from elastic_train.replica.script.marks import digest_of
-from elastic_train.replica.script.process_names import is_about_process
+from elastic_train.replica.script.process_names import Role, roles_of
 from elastic_train.replica.script.round_walk import follow_round
 from elastic_train.replica.script.scopes import Variable
 from elastic_train.replica.script.source_walk import name_of
@@ -43,7 +43,7 @@ from elastic_train.replica.script.state_encoding import (
     is_generator,
 )
 from elastic_train.replica.script.statement_walk import TrainedParts
-from elastic_train.replica.script.undoing import Undo, undoing
+from elastic_train.replica.script.undoing import CarefulUndo, Undo
 from elastic_train.replica.script.unseen_changes import ScriptObjects, UnseenChanges, Verdicts
 from elastic_train.replica.script.variables import OWN_TRAINER, is_installed, script_frames
 
@@ -76,16 +76,21 @@ class Remembered:
         """Those that no file gets."""
         self._training = {each.path for each, to in choice.needed.items() if _trains(to)}
         sums = [*self._variables.values(), *(each for each in choice.needed if is_generator(each.read()))]
-        self._sums = {each.path: each for each in sums if choice.grows_with_batches(each)}
+        sums = list(filter(choice.grows_with_batches, sums))
+        self._sums = {each.path: each for each in sums if not choice.is_guarded(each)}
+        self._plain_sums = [each for each in self._sums.values() if not issubclass(type(each.read()), dict)]
+        self._other_sums = [each for each in sums if each not in self._plain_sums]
+        """A guard decides on each, or may be among its entries."""
         self.unseen = UnseenChanges(objects, loop, choice.verdicts(), carried)
+        self._careful_undo = CarefulUndo(choice.guards(), self.unseen.name_of)
         self._files = loop.files
         self._saving_lines = {each.places for each, _ in choice.asks_to_save()}
         generators = {path: each.read() for path, each in self._variables.items() if is_generator(each.read())}
         self._seeds = {path + _SEED: digest_of(each) for path, each in generators.items()}
         self._other_seeds: set[str] = set()
         """Of the generators that the sender of a state has seeded otherwise. This script then keeps its own numbers."""
-        self._undo: dict[str, tuple[Any, Undo]] = {}
-        """As ``_present_sums``, when the batch began."""
+        self._undo = Undo()
+        """Of the sums, from when the batch began."""
         self.has_made_no_step = False
         """Set it when ``run.step`` returns false."""
 
@@ -129,16 +134,21 @@ class Remembered:
 
     def begin_batch(self) -> None:
         self.unseen.begin_batch()
-        self._undo = self._present_sums()
+        self._undo = Undo(self._plain_sums, self.unseen.name_of)
+        self._careful_undo.begin_batch(self._with_unseen())
+
+    def before_step(self) -> None:
+        """Call it when ``run.step`` begins."""
+        self._careful_undo.before_step()
 
     @contextmanager
     def taken_back(self) -> Iterator[None]:
         """Undo what the block adds to those that steer the training."""
-        before = {path: each for path, each in self._present_sums().items() if path in self._training}
+        undo = Undo([each for path, each in self._sums.items() if path in self._training], self.unseen.name_of)
         try:
             yield
         finally:
-            self._take_back(before)
+            undo.apply()
 
     def end_batch(self, passes: int) -> None:
         """Take back what a batch has added that has ended no step. A survivor has more than the script expects.
@@ -151,12 +161,14 @@ class Remembered:
             if not file.closed:
                 file.flush()
         has_made_no_step, self.has_made_no_step = self.has_made_no_step, False
-        undo, self._undo = self._undo if has_made_no_step else {}, {}
-        self.unseen.end_batch(takes_back=has_made_no_step and passes == 1)
+        undo, self._undo = self._undo if has_made_no_step else Undo(), Undo()
+        self.unseen.end_batch()
+        self._careful_undo.end_batch(self._with_unseen(), takes_back=has_made_no_step and passes == 1)
         if passes == 1:
-            self._take_back(undo)
-        for path, (before, _) in undo.items():
-            if passes > 1 and path in self._counts and self._sums[path].read() is not before:
+            undo.apply()
+        changed = undo.changed() if passes > 1 else set()
+        for path, variable in self._sums.items():
+            if path in self._counts and variable in changed:
                 raise ConfigError(
                     f"the script counts its batches in {self._needs[path]}, and a step has {passes}, or more while a "
                     "replica is missing: count under `if run.step(loss):`, or use run.step_number"
@@ -164,19 +176,10 @@ class Remembered:
 
     def release(self) -> None:
         """Let the script free them."""
-        self._variables, self._undo, self._sums, self._seeds, self._files = {}, {}, {}, {}, set()
-        self.unseen = UnseenChanges(_NO_OBJECTS, Round(), Verdicts({}, [], []), ())
+        vars(self).update(vars(Remembered()))
 
-    def _present_sums(self) -> dict[str, tuple[Any, Undo]]:
-        """Return by path the value, and what takes back a change to that in place."""
-        values = {path: each.read() for path, each in self._sums.items()}
-        return {path: (value, undoing(value, self.unseen.name_of)) for path, value in values.items()}
-
-    def _take_back(self, sums: Mapping[str, tuple[Any, Undo]]) -> None:
-        for path, (before, undo_in_place) in sums.items():
-            undo_in_place()
-            if before is not MISSING and self._sums[path].read() is not before:
-                _write(self._sums[path], before)
+    def _with_unseen(self) -> list[Variable]:
+        return [*self._other_sums, *self.unseen.taken_back.values()]
 
 
 class _Choice:
@@ -280,13 +283,17 @@ class _Choice:
                     "that before each use"
                 )
 
+    def guards(self) -> list[Variable]:
+        """Return the script's flags and numbers that let something happen only once, as in ``if epoch != last:``."""
+        guards = (each for each in self._loop.changes if self._is_guard(each) and not self._is_of_library(each))
+        return [each for each in guards if _is_unset(each) or type(each.read()) in SCALARS]
+
     def verdicts(self) -> Verdicts:
-        guards = [each for each in self._loop.changes if self._is_guard(each) and not self._is_of_library(each)]
         chosen = {*self.needed, *(each for each in self.wanted if type(each.read()) is not list)}
         rest = (each for each in self._changes if each not in chosen and not self.travels(each))
         rest = (each for each in rest if self._adds_up(each) or not self._is_of_library(each))
         unread = [each for each in rest if not (self._is_guard(each) or self._is_of_first(each) or self._sets_up(each))]
-        return Verdicts(self._uses, unread, guards)
+        return Verdicts(self._uses, unread)
 
     def asks_to_save(self) -> list[tuple[Asked, Sources]]:
         """Return each with all conditions of its save."""
@@ -307,11 +314,13 @@ class _Choice:
         return has_owner or id(variable.read()) in self._carried
 
     def grows_with_batches(self, variable: Variable) -> bool:
-        """Unlike what a guard such as ``if not done:`` lets happen only once, or a flag only once in a step."""
-        tested = {each for change in self._loop.changes[variable] for each in _variables_in(change.conditions)}
-        tested &= self._loop.changes.keys()
-        tells_of_step = any(Origin.STEPPED in change.data for each in tested for change in self._loop.changes[each])
-        return self._adds_up(variable) and not (tells_of_step or any(map(self._is_guard, tested)))
+        """Unlike what a flag lets happen only once in a step."""
+        changes = (change for each in self._deciding_on(variable) for change in self._loop.changes[each])
+        return self._adds_up(variable) and not any(Origin.STEPPED in each.data for each in changes)
+
+    def is_guarded(self, variable: Variable) -> bool:
+        """As by ``if not done:``."""
+        return any(map(self._is_guard, self._deciding_on(variable)))
 
     def only_counts(self, variable: Variable) -> bool:
         """Unlike a sum that is reset, a mean of rewards, or the place in a queue of features."""
@@ -384,6 +393,10 @@ class _Choice:
         together = {each for sources in self._loop.together if count in sources for each in sources}
         return [each for each in self._changes if each in together and self._adds_up(each)]
 
+    def _deciding_on(self, variable: Variable) -> set[Variable]:
+        tested = {each for change in self._loop.changes[variable] for each in _variables_in(change.conditions)}
+        return tested & self._loop.changes.keys()
+
     def _controlled_by(self, variable: Variable) -> Iterator[Variable]:
         for other, changes in self._loop.changes.items():
             if other is not variable and any(variable in _variables_in(each.conditions) for each in changes):
@@ -395,14 +408,15 @@ class _Choice:
     def _is_guard(self, variable: Variable) -> bool:
         """Return whether its own value decides when it changes."""
         tests = [_variables_in(each.conditions) for each in self._loop.changes.get(variable, ())]
-        return variable.read() is not MISSING and all(variable in each for each in tests)
+        is_there = variable.read() is not MISSING or variable.owner is not None
+        return is_there and all(variable in each for each in tests)
 
     def _is_lazy(self, variable: Variable) -> bool:
         """As ``if mask is None:``, or a dict of masks."""
         changes = self._changes[variable]
         is_tested = any(Tested(variable, is_for_beginning=True) in each.conditions for each in changes)
         is_compared = self._is_measured(variable) and any(Tested(variable) in each.conditions for each in changes)
-        return (variable.read() is None or type(variable.read()) is dict) and is_tested and not is_compared
+        return (_is_unset(variable) or type(variable.read()) is dict) and is_tested and not is_compared
 
     def _is_switch(self, variable: Variable) -> bool:
         """Return whether it guards a set-up that a restarted script must make again, and can."""
@@ -480,7 +494,12 @@ class _Choice:
         others = {each for each, own in self._loop.changes.items() if resets & {change.conditions for change in own}}
         others |= {*self._controlled_by(variable), *(_variables_in(beside) & self._loop.changes.keys())}
         is_alone = any(each not in self._changes or type(each.read()) in (list, deque, dict) for each in others)
-        return not (Origin.CLOCK in beside or is_alone or self._sets_up(variable) or is_about_process(variable))
+        return not (
+            Origin.CLOCK in beside
+            or is_alone
+            or self._sets_up(variable)
+            or {Role.OF_PROCESS, Role.ONCE} & roles_of(variable)
+        )
 
     def _is_key(self, variable: Variable) -> bool:
         """Return whether it tells a module or a library that a table is large enough, as with RoPE."""

@@ -33,7 +33,7 @@ from elastic_train.replica.script.log_files import (
     opened_path,
     path_text,
 )
-from elastic_train.replica.script.process_names import CLOCKS
+from elastic_train.replica.script.process_names import CLOCKS, configures
 from elastic_train.replica.script.scopes import Variable, Variables
 from elastic_train.replica.script.source_walk import name_of
 from elastic_train.replica.script.state_encoding import MISSING, is_generator
@@ -70,7 +70,6 @@ _UPDATING = (*_ADDING, "copy_", "zero_", "fill_", "clamp_", "step", "update", "u
 _OF_PARTS = ("parameters", "named_parameters", "modules", "named_modules", "buffers", "values", "items", "detach")
 _OF_ELEMENTS = ("values", "items", "get", "setdefault", "modules", "named_modules", "children", "named_children")
 _OF_COLLECTIONS = ("zip", "enumerate", "list", "tuple", "sorted", "reversed", "chain", "getattr", "unwrap_model")
-_CONFIGURING = ("train", "eval", "apply", "requires_grad_", "to", "setattr", "gradient_checkpointing_enable")
 _PICKLING = ("pickle", "cloudpickle", "dill", "joblib")
 _SAVING_WEIGHTS = ("save_pretrained", "save_model", "save_state", "save_checkpoint")
 _WRITING = ("save", "dump", "DataFrame", "plot", "write", "to_csv", "to_json", "imsave", "mimsave")
@@ -213,11 +212,11 @@ class _Walk(StatementWalk):
         return any_of(results)
 
     def _member_asked_by(self, call: ast.Call, receiver: Traced | None) -> Traced | None:
-        """Return it for a dict's ``get``, and for ``getattr`` with a constant."""
+        """Return it for a dict's ``get``, and for ``getattr`` with a known name."""
         match call.func, call.args:
             case ast.Attribute(whole, "get"), [key, *default] if receiver and issubclass(type(receiver.known), dict):
                 member = self._part_of(receiver, ast.Subscript(whole, key))
-            case ast.Name("getattr"), [whole, ast.Constant(str(name)), *default]:
+            case ast.Name("getattr"), [whole, key, *default] if type(name := self._value(key).known) is str:
                 member = self._value(ast.Attribute(whole, name))
             case _:
                 return None
@@ -272,7 +271,7 @@ class _Walk(StatementWalk):
             sources |= {Origin.CLOCK}
         if any(each.is_part for each in values):
             sources |= {Origin.MEASURE}
-        if name in _CONFIGURING or name.startswith(("register_", "set_", "enable_", "disable_")):
+        if configures(name):
             self._round.configuring |= self._conditions
         if name in OF_LAYOUT:
             sources -= {Origin.MEASURE}

@@ -85,7 +85,7 @@ class Variables:
         return self._once((id(owner), name), Variable(f"{path}.{name}", read, write, owner))
 
     def entry(self, owner: dict[Any, Any], key: Hashable, path: str) -> Variable:
-        read, write = partial(dict.get, owner, key, MISSING), partial(type(owner).__setitem__, owner, key)
+        read, write = partial(dict.get, owner, key, MISSING), partial(_set_entry, owner, key)
         return self._once((id(owner), (key,)), Variable(f"{path}[{key!r}]", read, write, owner))
 
     def _once(self, key: tuple[int, Hashable], new: Variable) -> Variable:
@@ -135,6 +135,13 @@ def _functions_in(file: str) -> dict[int, ast.FunctionDef]:
     """Return them by their first lines."""
     functions = (node for node in ast.walk(tree_of(file)) if isinstance(node, ast.FunctionDef))
     return {min([node.lineno, *(each.lineno for each in node.decorator_list)]): node for node in functions}
+
+
+def _set_entry(owner: dict[Any, Any], key: Hashable, value: Any) -> None:
+    if value is MISSING:
+        del owner[key]
+    else:
+        owner[key] = value
 
 
 def static_attribute(owner: Any, name: str) -> Any:

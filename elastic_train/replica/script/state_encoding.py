@@ -41,7 +41,16 @@ _INLINE, _MOST_INLINE_BYTES = "#", 1024
 _STACKED_AT_ONCE, _MOST_STACKED_BYTES = 256, 1 << 20
 
 _PLAIN = (type(None), bool, int, float, str)
-SCALARS = (*_PLAIN, PosixPath, np.float32, np.float64, np.int64)
+SCALARS = frozenset(
+    [
+        *_PLAIN,
+        PosixPath,
+        date,
+        datetime,
+        timedelta,
+        *(np.dtype(each).type for each in "?" + np.typecodes["AllInteger"] + "efd"),
+    ]
+)
 _STATE_METHODS = ("state_dict", "load_state_dict")
 _MAPPINGS = {kind.__name__: kind for kind in (dict, OrderedDict, Counter, defaultdict)}
 _FILLED: Mapping[str, Any] = {kind.__name__: kind for kind in (list, set, deque, bytearray)}

@@ -277,6 +277,10 @@ class StatementWalk(ABC):
                 return Traced()
             case ast.Constant(str(text)):
                 return Traced(known=text)
+            case ast.JoinedStr(parts):
+                texts = [self._value(each.value if isinstance(each, ast.FormattedValue) else each) for each in parts]
+                is_known = all(type(each.known) is str for each in texts)
+                return Traced(sources_of(texts), "".join(each.known for each in texts) if is_known else MISSING)
             case ast.Name(name):
                 return self._read(self._scope(name))
             case ast.Attribute(_, "is_first"):
@@ -457,6 +461,9 @@ class StatementWalk(ABC):
         if type(value.known) is property:
             getter = Traced(known=TracedMethod(value.known.fget, owner))
             return self._enter(getter, [], {}) or Traced(owner.sources | self._remembered_by(getter, [], {}))
+        method = method_of(owner, name_of(node), type(owner.known).__mro__)
+        if method and method.known.function is value.known:
+            value = value._replace(known=MethodType(value.known, owner.known))
         is_number = issubclass(type(value.known), int | float)
         return value._replace(
             sources=value.sources | owner.sources, is_part=value.is_part or (owner.is_part and not is_number)
@@ -492,7 +499,8 @@ class StatementWalk(ABC):
             return Traced(receiver.sources, is_part=receiver.is_part)
         function = self._part_of(receiver, ast.Attribute(ast.Name(""), name))
         method = method_of(receiver, name, type(receiver.known).__mro__)
-        return method if method and method.known.function is function.known else function
+        is_bound = method and type(function.known) is MethodType and function.known.__func__ is method.known.function
+        return method if method and is_bound else function
 
     def _enter(
         self, function: Traced, given: Sequence[Traced], named: Mapping[str, Traced], *, of_library: bool = False

@@ -6,10 +6,11 @@ before the loop. It cannot know what depends on a change that the walk has not s
 
 from __future__ import annotations
 
+import io
 import math
 import weakref
 from collections import defaultdict
-from collections.abc import Callable, Container, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
@@ -19,13 +20,13 @@ import torch
 from torch import nn
 
 from elastic_train import runtime
+from elastic_train.config import ConfigError
 from elastic_train.replica.script.dependence import Round
-from elastic_train.replica.script.marks import ends_of
+from elastic_train.replica.script.marks import ends_of, is_table
 from elastic_train.replica.script.namespaces import Namespaces, is_plain_name, members_of
-from elastic_train.replica.script.process_names import is_about_process, is_tested
+from elastic_train.replica.script.process_names import Role, roles_of
 from elastic_train.replica.script.scopes import Variable, Variables
 from elastic_train.replica.script.state_encoding import MISSING, SCALARS, is_generator, is_record
-from elastic_train.replica.script.undoing import Undo, undoing
 from elastic_train.replica.script.variables import (
     Found,
     attributes_of,
@@ -62,17 +63,20 @@ class Verdicts(NamedTuple):
     """Those that the result depends on, each with what does."""
     unread: Sequence[Variable]
     """Those that change, and for which it has seen no such reader."""
-    guards: Sequence[Variable]
-    """Those that let something happen only once, as in ``if epoch != last:``."""
 
 
 class UnseenChanges:
     """A *search* makes that comparison. Make it when the script asks for its first batch."""
 
     def __init__(self, objects: ScriptObjects, loop: Round, verdicts: Verdicts, carried: Container[int]) -> None:
-        """``carried`` is as for ``Namespaces``."""
+        """``carried`` is as for ``Namespaces``.
+
+        Raises:
+            ConfigError: a hook draws from an iterator.
+        """
         functions = {each.path: each.read() for each in verdicts.uses if type(each.read()) is FunctionType}
         hidden = dict.fromkeys(_used_by({**objects.hooks, **functions}), "the weights")
+        _refuse_iterators(objects.hooks.values())
         uses, hidden_keys = hidden | dict(verdicts.uses), {each.key for each in hidden}
         # Only keys and ids are kept, since the script may free a model in its loop.
         self._uses = {each.key: what for each, what in uses.items()}
@@ -87,7 +91,6 @@ class UnseenChanges:
         self._seen -= {each.key for each in loop.changes if _is_metric(each.owner)}
         self._kept = {each.key for each in loop.read_first | loop.read_after}
         """Those whose values outlast a round."""
-        self._guards = verdicts.guards
         self._namespaces = Namespaces(objects.found, self._uses_of_objects, carried)
         self._first_tensors = weakref.WeakValueDictionary({id(each): each for _, each in self.tensors()})
         self._batches, self._next_at = 0, 0.0
@@ -97,10 +100,8 @@ class UnseenChanges:
         """The objects that the loop has made and that cannot be carried, with their numbers at the last search."""
         self._found: dict[str, Variable] = {}
         self._needs: dict[str, str] = {}
-        self._sums: dict[Hashable, Variable] = {}
-        """Those to take back after a batch that has ended no step."""
-        self._before: list[tuple[Variable, Any, Undo]] = []
-        self._guards_before: list[Any] = []
+        self.taken_back: dict[Hashable, Variable] = {}
+        """After a batch that has ended no step."""
 
     def tensors(self) -> Iterator[tuple[str, Numbers]]:
         """Yield those that the script has now, each by the path that it would have among the ``values``."""
@@ -110,18 +111,9 @@ class UnseenChanges:
         self._batches += 1
         if self._batches == 1:
             self._of_data = {(path, name) for path, names in self._namespaces.changed() for name in names}
-        self._before = [(each, value := each.read(), undoing(value, self.name_of)) for each in self._sums.values()]
-        self._guards_before = [each.read() for each in self._guards] if self._before else []
 
-    def end_batch(self, *, takes_back: bool) -> None:
-        before, self._before = self._before, []
-        # What a guard has let happen, as to reset the meters, would not happen again.
-        if takes_back and all(each.read() is old for each, old in zip(self._guards, self._guards_before, strict=False)):
-            for variable, value, undo_in_place in before:
-                undo_in_place()
-                if variable.write and value is not MISSING and variable.read() is not value:
-                    variable.write(value)
-        # Each export of the state searches too. These are for the sums, and to end a run early.
+    def end_batch(self) -> None:
+        # Each export of the state searches too. These are for what is taken back, and to end a run early.
         if (began := runtime.monotonic()) >= self._next_at or self._batches.bit_count() == 1:
             self.search()
             self._next_at = began + _TIME_PER_SEARCH * (runtime.monotonic() - began)
@@ -131,8 +123,7 @@ class UnseenChanges:
             _, scope = self._namespaces.contents(path) or ({}, Variable)
             changed = [scope(name) for name in names if (path, name) not in self._of_data]
             changed = [each for each in changed if each.key not in self._targets]
-            unseen = [each for each in changed if not self._is_seen(each)]
-            travelling = self._travelling(unseen, self._namespaces.has_new_table(path))
+            travelling = self._travelling(changed, self._namespaces.has_new_table(path))
             for variable in changed:
                 if variable in travelling or self._has_new_record(variable):
                     self._add(path, variable.name)
@@ -165,7 +156,7 @@ class UnseenChanges:
 
     def name_of(self, value: Any) -> str:
         """Return that of an object which each process has made before the loop; empty for any other value."""
-        return "" if _is_code(value) else self._namespaces.path_of(value)
+        return "" if _is_code(value) or is_table(value) else self._namespaces.path_of(value)
 
     def named(self, name: str) -> Any:
         return MISSING if _is_code(value := self._namespaces.object_at(name)) else value
@@ -183,36 +174,37 @@ class UnseenChanges:
             numbers = [each for each, value in values.items() if type(value) in (bool, int, float)]
             beside = numbers if variable.owner is not None else []
             others = [each for each in map(scope, beside) if each.key not in self._seen]
-            self._sums |= {each.key: each for each in (variable, *others)}
+            self.taken_back |= {each.key: each for each in (variable, *others)}
         return key
 
     def _is_seen(self, variable: Variable) -> bool:
         return variable.key in self._seen or id(variable.read()) in self._seen_dicts
 
     def _travelling(self, changed: Sequence[Variable], has_new_table: bool) -> list[Variable]:
-        """Return those that do, of the unseen changes in one namespace."""
-        members = [each for each in changed if each.owner is not None and not _is_code(each.read())]
+        """Return the unseen ones that do, of the changes in one namespace."""
+        unseen = [each for each in changed if not self._is_seen(each)]
         # An object's count travels with what it counts, however large that is.
-        has_count = any(_is_number(each.read()) for each in members)
+        has_count = any(each.owner is not None and _is_number(each.read()) for each in unseen)
         able = [
             each
-            for each in changed
+            for each in (changed if unseen else ())
             if self._can_travel(each.read(), math.inf if has_count or each.key in self._uses else _MOST_NUMBERS)
         ]
-        has_rest = has_new_table or any(each not in able for each in members)
-        return [each for each in able if not self._stays(each, has_count=has_count, has_rest=has_rest)]
+        rest = {each.name for each in changed if each not in able and not _is_code(each.read())}
+        rest |= {"self"} if has_new_table else set()
+        return [each for each in unseen if each in able and not self._stays(each, rest)]
 
-    def _stays(self, variable: Variable, *, has_count: bool, has_rest: bool) -> bool:
-        """``has_rest``: whether its object has another change that cannot travel."""
-        value, is_own = variable.read(), _is_of_script(variable)
-        if _is_metric(variable.owner):
-            return has_rest
+    def _stays(self, variable: Variable, rest: set[str]) -> bool:
+        """``rest`` names the changes beside it that cannot travel."""
+        value = variable.read()
+        if not _is_of_script(variable) or _is_metric(variable.owner):
+            is_detail = type(value) is dict or (type(value) in SCALARS and not _is_number(value))
+            return bool(rest) or (is_detail and not _is_metric(variable.owner))
+        roles = roles_of(variable)
         # It may tell how large a cache is, or that a file is open.
-        if has_rest and (not is_own or (type(value) in SCALARS and is_tested(variable))):
-            return True
-        if type(value) in SCALARS and not _is_number(value):
-            return not (is_own and (has_count or variable.key in self._uses)) or is_about_process(variable)
-        return (type(value) is dict and not is_own) or (not self._use_of(variable) and is_about_process(variable))
+        guards_rest = bool(rest & roles) or (bool(rest) and {Role.CALLS_METHOD, Role.ONCE} <= roles)
+        is_lone_flag = type(value) in SCALARS and not _is_number(value) and variable.owner is None
+        return Role.OF_PROCESS in roles or guards_rest or (is_lone_flag and variable.key not in self._uses)
 
     def _has_new_record(self, variable: Variable) -> bool:
         """The walk cannot enter the methods of an object that the loop makes, so it has not seen what they change."""
@@ -245,8 +237,8 @@ class UnseenChanges:
             yield value
 
     def _has_lost_object(self, variable: Variable) -> bool:
-        """Return whether the loop has made one whose numbers change, unlike those of a cached mask."""
-        has_changed = False
+        """Return whether the loop has made one whose numbers change, unlike a cached mask, or has filled a table."""
+        has_changed = is_table(variable.read()) and not self._is_seen(variable)
         for each in self._made_in(variable.read()):
             # One that must be closed, as a progress bar, belongs to its process.
             is_handle = has_threads(each) or hasattr(type(each), "__del__")
@@ -267,6 +259,18 @@ def _used_by(hooks: Mapping[str, Any]) -> Iterator[Variable]:
                 yield Variable(name, partial(hooks.get, name), key=name)
         elif not is_installed(hook.__code__.co_filename):
             yield from map(variables.of_call(hook), hook.__code__.co_names + hook.__code__.co_freevars)
+
+
+def _refuse_iterators(hooks: Iterable[Any]) -> None:
+    """No comparison shows how far one has come."""
+    for hook in hooks:
+        if type(hook) is FunctionType and "next" in hook.__code__.co_names:
+            for variable in _used_by({"": hook}):
+                if issubclass(type(variable.read()), Iterator) and not issubclass(type(variable.read()), io.IOBase):
+                    raise ConfigError(
+                        f"a hook of the script draws from `{variable.path}`, and that begins anew with each restart: "
+                        "count in a number, or use run.step_number"
+                    )
 
 
 def _objects_in(uses: Mapping[Variable, str]) -> Iterator[tuple[int, str]]:

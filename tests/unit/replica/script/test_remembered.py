@@ -597,6 +597,14 @@ REFUSED = {
         lines(STOPPER + "own = {0: stopper}", "if run.is_first: own[step * 0](measure(), model)"),
         ON_ONE_REPLICA.format("best"),
     ),
+    "or behind a dispatcher": (
+        lines(
+            STOPPER.replace("__call__", "on_step") + "def fire(event):\n    for each in sorted([stopper]):\n"
+            "        if method := getattr(each, f'on_{event}', None): method(measure(), model)",
+            "if run.is_first: fire('step')",
+        ),
+        ON_ONE_REPLICA.format("best"),
+    ),
     "a cell of pandas": (
         lines("import pandas\nlog = pandas.DataFrame()", "log.loc[step, 'a'] = 1", after="log.to_csv(os.devnull)"),
         "needs the script's `log` .* cannot get this DataFrame",

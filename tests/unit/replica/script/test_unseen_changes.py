@@ -26,7 +26,35 @@ class Logger:
     def __getattr__(self, name): return self.meters[name]
 logger = Logger()
 """
+# The walk does not follow `map`.
+CALLBACK = """
+class Callback:
+    n, total, best, done = 0, 0, None, False
+    def __call__(self, x):
+        {}
+def fire(x): list(map(callback, [x]))
+callback = Callback()
+"""
 CHANGED = {
+    "a callback that greets once": lines(
+        CALLBACK.format("self.n += 1; optimizer.param_groups[0]['lr'] = self.n\n        if self.n == 1: print()"),
+        "fire(0)",
+    ),
+    "with a time and numpy's flag": lines(
+        "import datetime, numpy"
+        + CALLBACK.format(
+            "self.at, self.is_low = datetime.datetime.now(), numpy.less(x, 2)\n"
+            "        if not self.best or x < self.best: self.best = x; save()"
+        ),
+        "fire(1 + measure())",
+    ),
+    "that cuts the rate once": lines(
+        CALLBACK.format("if x > 2 and not self.done: self.done = True; optimizer.param_groups[0]['lr'] /= 2"),
+        "fire(step)",
+    ),
+    "a bank's data": lines(
+        "bank = torch.zeros(99_999)\nput = lambda x: bank.data[7].add_(x)", "put(step)", top="scale = bank.sum()"
+    ),
     "a defaultdict": lines(METER + "meters = collections.defaultdict(Meter)", FILL, after=READ),
     "with a lambda": lines(METER + "meters = collections.defaultdict(lambda: Meter())", FILL, after=READ),
     "made at their first use": lines(
@@ -209,6 +237,12 @@ LEFT_ALONE = {
         top="scale = own.two",
     ),
     "a tensor that torch cannot read": lines("bits = torch.empty(4, dtype=torch.bits16)"),
+    "a flag that a signal sets": lines(
+        "import signal\nclass Own:\n    stops = False\n    def stop(self, *_): self.stops = True\n"
+        "own = Own()\nif not own: signal.signal(signal.SIGUSR1, own.stop)",
+        "list(map(own.stop, [0]))\nif own.stops: save()",
+    ),
+    "a flag of a freezing": lines(CALLBACK.format("if not self.done: self.done = True; model.train(False)"), "fire(0)"),
     "a clock": lines(
         "class Own:\n    def __neg__(self): self.last = time.monotonic()\nown = Own()",
         "-own",
@@ -290,12 +324,16 @@ def with_batches_taken_over(run_as_launched, monkeypatch):
 
 
 @pytest.mark.parametrize("kind", COUNTED)
-def test_a_batch_that_ends_no_step_is_not_counted_once_a_search_has_found_the_count(kind, with_batches_taken_over):
+def test_a_batch_that_ends_no_step_is_not_counted(kind, with_batches_taken_over):
     before, change, count = COUNTED[kind]
 
-    first, *_, last = with_batches_taken_over(before, f"results.append({count})", top=f"{change}; scale = {count}")
+    seen = with_batches_taken_over(
+        before, f"results.append({count})", top=f"{change}; scale = {count}; results += [scale]"
+    )
 
-    assert last - first == STEPS - 1
+    # Those of a step's two batches, and after it. In the first steps the run has yet to find the count.
+    assert seen[2::3] == list(range(1, STEPS + 1))
+    assert seen[6:] == [step for step in range(3, STEPS + 1) for _ in range(3)]
 
 
 def test_a_reset_that_a_guard_allows_once_is_not_taken_back(with_batches_taken_over):
@@ -303,6 +341,60 @@ def test_a_reset_that_a_guard_allows_once_is_not_taken_back(with_batches_taken_o
     top = "if run.step_number // 5 != last: last = run.step_number // 5; own = collections.defaultdict(Meter)"
 
     assert with_batches_taken_over(before, "results.append(own[0].add(1))", top=top)[-4:] == [5, 1, 2, 3]
+
+
+@pytest.mark.parametrize(
+    ("before", "top"),
+    [
+        (
+            CALLBACK.format("self.n += 1\n        if x > self.total: self.total = x; results.append(self.n)"),
+            "fire(run.step_number // 5); count = callback.n",
+        ),
+        (
+            "own = collections.defaultdict(int)",
+            "own['n'] += 1; count = own['n']\n"
+            "if run.step_number // 5 != own['last']: own['last'] = run.step_number // 5; results.append(count)",
+        ),
+        (
+            "own = {'n': 0, 'last': 0}",
+            "own[min('n')] += 1; count = own['n']\n"
+            "if run.step_number // 5 != own['last']: own['last'] = run.step_number // 5; results.append(count)",
+        ),
+    ],
+    ids=["hidden", "without a first value", "beside a computed key"],
+)
+def test_what_a_guard_allows_once_happens_once_and_its_count_stays_right(before, top, with_batches_taken_over):
+    fifth, tenth = with_batches_taken_over(before, top=top + "\nscale = count")
+
+    assert tenth - fifth == 5
+
+
+def test_a_sum_that_a_guard_resets_advances_once_in_a_step(with_batches_taken_over):
+    top = "if run.step_number // 5 != last: last = run.step_number // 5; total = 0\ntotal += 1; scale = total"
+
+    assert with_batches_taken_over("last = total = 0", "results.append(total)", top=top) == [
+        1,
+        2,
+        3,
+        4,
+        1,
+        2,
+        3,
+        4,
+        5,
+        1,
+        2,
+        3,
+    ]
+
+
+def test_a_take_back_keeps_no_activation_alive(run_as_launched):
+    before = "import weakref\nkept = {'last': torch.ones(1)}\nkeep = lambda x: kept.update(last=x)"
+    top = "last = weakref.ref(kept['last']); keep(torch.ones(99_999) * run.step_number); scale = kept['last'][0]"
+
+    results = run_as_launched(TOP + lines(before, "if step > 1: results.append(last())", top=top))["results"]
+
+    assert results == [None] * (STEPS - 1)
 
 
 def test_a_generator_without_a_seed_keeps_its_own_numbers(result_of):
@@ -329,6 +421,18 @@ def test_a_generator_without_a_seed_keeps_its_own_numbers(result_of):
 def test_an_object_that_the_loop_makes_and_that_cannot_be_carried_ends_the_run(before, top, result_of):
     with pytest.raises(ConfigError, match=r"needs the script's `own` for .*make that object before the loop"):
         result_of(lines(before, top=top))
+
+
+def test_a_hook_that_draws_from_an_iterator_is_refused(result_of):
+    with pytest.raises(ConfigError, match="a hook of the script draws from `calls`"):
+        result_of(lines("calls = itertools.count()\nmodel.weight.register_hook(lambda g: g * next(calls))"))
+
+
+def test_a_table_that_a_callback_fills_for_a_file_ends_the_run(result_of):
+    before = "import pandas" + CALLBACK.format("log.loc[x] = x") + "log = pandas.DataFrame({'a': []})"
+
+    with pytest.raises(ConfigError, match=r"needs the script's `log` for what it reports.*this DataFrame"):
+        result_of(lines(before, "fire(step)", after="log.to_csv(os.devnull)"))
 
 
 def test_a_loop_of_a_library_is_compared_too(result_of):
