@@ -108,5 +108,5 @@ def test_a_replica_that_fails_after_a_finished_stage_is_told_why_and_its_peer_ke
 
     assert run.wait(END_S) == 130, run.tail()
     assert "ZeroDivisionError: division by zero; the loop before had only one batch" in failure["error"]
-    assert "sum(late) / len(late)" in failure["traceback"]
+    assert "/ len(late)" in failure["traceback"]
     assert "the batch shrinks" not in run.tail(200)

@@ -19,7 +19,7 @@ _CONFIGURING = ("train", "eval", "apply", "requires_grad_", "to", "setattr", "gr
 _STARTING = ("init", "open", "start", "watch")
 
 
-class Role(Enum):
+class NameRole(Enum):
     """Of a name, in some line."""
 
     OF_PROCESS = auto()
@@ -35,7 +35,7 @@ def configures(function: str) -> bool:
     return function in _CONFIGURING or function.startswith(("register_", "set_", "enable_", "disable_"))
 
 
-def roles_of(variable: Variable) -> set[Role | str]:
+def roles_of(variable: Variable) -> set[NameRole | str]:
     """Return them together with the names that are assigned or called in the blocks on which it decides."""
     kind = variable.owner if issubclass(type(variable.owner), type) else type(variable.owner)
     modules = [*(each.__module__ for each in kind.__mro__), variable.path.rpartition(".")[0]]
@@ -49,9 +49,9 @@ def roles_of(variable: Variable) -> set[Role | str]:
 
 
 @lru_cache(64)
-def _roles_in(file: str) -> dict[str, set[Role | str]]:
+def _roles_in(file: str) -> dict[str, set[NameRole | str]]:
     """A name is that of a variable, ``Class.name`` for one of ``self``, or ``.name`` for any other member."""
-    roles, tree = defaultdict[str, set[Role | str]](set), tree_of(file)
+    roles, tree = defaultdict[str, set[NameRole | str]](set), tree_of(file)
     calls = (each for each in ast.walk(tree) if isinstance(each, ast.Call) and name_of(each.func) == "signal")
     handlers = {name_of(each.args[-1]) for each in calls if each.args}
     nodes: list[tuple[ast.AST, str, set[str]]] = [(tree, "", set())]
@@ -69,21 +69,23 @@ def _roles_in(file: str) -> dict[str, set[Role | str]]:
     return roles
 
 
-def _roles_by(line: ast.AST, handlers: set[str]) -> Iterator[tuple[ast.AST, Collection[Role | str]]]:
+def _roles_by(line: ast.AST, handlers: set[str]) -> Iterator[tuple[ast.AST, Collection[NameRole | str]]]:
     match line:
         case ast.Assign(targets, ast.Call(function)) if name_of(function) in CLOCKS:
-            yield from ((each, {Role.OF_PROCESS}) for each in targets)
+            yield from ((each, {NameRole.OF_PROCESS}) for each in targets)
         case ast.FunctionDef(name) if name in handlers:
-            yield from ((each, {Role.OF_PROCESS}) for each in ast.walk(line) if _is_assigned(each))
+            yield from ((each, {NameRole.OF_PROCESS}) for each in ast.walk(line) if _is_assigned(each))
         case ast.If(test, body):
             inner = [each for own in body for each in ast.walk(own)]
             calls = [each.func for each in inner if isinstance(each, ast.Call)]
             objects = [each.value for each in calls if isinstance(each, ast.Attribute)]
-            changed: set[Role | str] = set(map(name_of, [*filter(_is_assigned, inner), *objects]))
+            changed: set[NameRole | str] = set(map(name_of, [*filter(_is_assigned, inner), *objects]))
             sets_up = any(configures(name) or name in _STARTING for name in map(name_of, calls))
-            once: set[Role | str] = {Role.ONCE, Role.OF_PROCESS} if sets_up else {Role.ONCE} if calls else set()
+            once: set[NameRole | str] = (
+                {NameRole.ONCE, NameRole.OF_PROCESS} if sets_up else {NameRole.ONCE} if calls else set()
+            )
             for part in ast.walk(test):
-                yield part, changed | {Role.CALLS_METHOD} if "self" in changed else changed
+                yield part, changed | {NameRole.CALLS_METHOD} if "self" in changed else changed
                 yield from ((each, once) for each in _tested_for_once(part))
 
 

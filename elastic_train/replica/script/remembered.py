@@ -33,7 +33,7 @@ from elastic_train.replica.script.dependence import (
 )
 from elastic_train.replica.script.liveness import is_variable_live, line_of, lines_around, loops_after
 from elastic_train.replica.script.marks import digest_of
-from elastic_train.replica.script.process_names import Role, roles_of
+from elastic_train.replica.script.process_names import NameRole, roles_of
 from elastic_train.replica.script.round_walk import follow_round
 from elastic_train.replica.script.scopes import Variable
 from elastic_train.replica.script.source_walk import name_of
@@ -498,7 +498,7 @@ class _Choice:
             Origin.CLOCK in beside
             or is_alone
             or self._sets_up(variable)
-            or {Role.OF_PROCESS, Role.ONCE} & roles_of(variable)
+            or {NameRole.OF_PROCESS, NameRole.ONCE} & roles_of(variable)
         )
 
     def _is_key(self, variable: Variable) -> bool:

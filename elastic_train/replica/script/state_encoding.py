@@ -511,7 +511,7 @@ def _stacked_on_host(tensors: list[torch.Tensor]) -> torch.Tensor:
 @lru_cache(1024)
 def _is_record_class(kind: type) -> bool:
     classes = [each for each in kind.__mro__[:-1] if each.__module__ not in ("abc", "typing")]
-    special = {"__new__", "__del__"} if dataclasses.is_dataclass(kind) else {"__new__", "__del__", "__slots__"}
+    special = {"__new__", "__del__", "__array__"} | (set() if dataclasses.is_dataclass(kind) else {"__slots__"})
     if not all(is_followed(each) and not special & vars(each).keys() for each in classes):
         return False
     # A checkpoint must not choose among all classes that are loaded.

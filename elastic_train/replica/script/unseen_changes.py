@@ -24,7 +24,7 @@ from elastic_train.config import ConfigError
 from elastic_train.replica.script.dependence import Round
 from elastic_train.replica.script.marks import ends_of, is_table
 from elastic_train.replica.script.namespaces import Namespaces, is_plain_name, members_of
-from elastic_train.replica.script.process_names import Role, roles_of
+from elastic_train.replica.script.process_names import NameRole, roles_of
 from elastic_train.replica.script.scopes import Variable, Variables
 from elastic_train.replica.script.state_encoding import MISSING, SCALARS, is_generator, is_record
 from elastic_train.replica.script.variables import (
@@ -202,9 +202,9 @@ class UnseenChanges:
             return bool(rest) or (is_detail and not _is_metric(variable.owner))
         roles = roles_of(variable)
         # It may tell how large a cache is, or that a file is open.
-        guards_rest = bool(rest & roles) or (bool(rest) and {Role.CALLS_METHOD, Role.ONCE} <= roles)
+        guards_rest = bool(rest & roles) or (bool(rest) and {NameRole.CALLS_METHOD, NameRole.ONCE} <= roles)
         is_lone_flag = type(value) in SCALARS and not _is_number(value) and variable.owner is None
-        return Role.OF_PROCESS in roles or guards_rest or (is_lone_flag and variable.key not in self._uses)
+        return NameRole.OF_PROCESS in roles or guards_rest or (is_lone_flag and variable.key not in self._uses)
 
     def _has_new_record(self, variable: Variable) -> bool:
         """The walk cannot enter the methods of an object that the loop makes, so it has not seen what they change."""
