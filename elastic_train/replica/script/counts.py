@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import ast
 import sys
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from typing import Any
 
@@ -16,7 +16,7 @@ import torch
 from torch import nn
 
 from elastic_train.replica.script.running_source import having, tree_of
-from elastic_train.replica.script.source_walk import name_of
+from elastic_train.replica.script.source_walk import assigned_by, name_of
 from elastic_train.replica.script.variables import (
     Found,
     assign_locals,
@@ -109,7 +109,7 @@ def _changed_with(name: str, tree: ast.Module) -> set[str]:
         if name not in _names_in(block):
             switches.update(name_of(side) for pair in _compared_in(test, ast.Eq) for side in pair)
         elif "__name__" not in _names_in(test):
-            assigned = dict(pair for line in block.body for pair in _assigned_by(line))
+            assigned = dict(pair for line in block.body for pair in assigned_by(line))
             counted = {name_of(line.target) for line in block.body if isinstance(line, ast.AugAssign)}
             changed |= counted & divisors
             # Or a mean of losses would be the sum since the restart over the count of the whole run.
@@ -144,13 +144,6 @@ def _is_record(test: ast.AST, assigned: Mapping[str, ast.expr]) -> bool:
 def _compared_in(test: ast.AST, kind: Any) -> list[tuple[ast.expr, ast.expr]]:
     comparisons = (node for node in ast.walk(test) if isinstance(node, ast.Compare))
     return [(each.left, each.comparators[0]) for each in comparisons if isinstance(each.ops[0], kind)]
-
-
-def _assigned_by(line: ast.stmt) -> Iterator[tuple[str, ast.expr]]:
-    if isinstance(line, ast.Assign):
-        for target in line.targets:
-            pairs = zip(getattr(target, "elts", [target]), getattr(line.value, "elts", [line.value]), strict=False)
-            yield from ((name_of(each), value) for each, value in pairs)
 
 
 def _names_in(node: ast.AST) -> set[str]:

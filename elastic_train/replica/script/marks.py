@@ -63,7 +63,7 @@ def cost_of(value: Any, depth: int = _DEPTH) -> int:
 
 def is_table(value: Any) -> bool:
     """As pandas has."""
-    return hasattr(type(value), "to_csv")
+    return hasattr(type(value), "to_csv") and hasattr(type(value), "__array__")
 
 
 def digest_of(generator: Any) -> int:
@@ -73,7 +73,7 @@ def digest_of(generator: Any) -> int:
 
 
 def ends_of(container: Any, most: int = MOST_ENTRIES) -> list[Any]:
-    """Return the first entries, and of a longer one also the last. It runs no code of a subclass."""
+    """Return the first entries, and of a longer list or dict also the last. It runs no code of a subclass."""
     base = _base_of(container)
     entries = dict.values(container) if base is dict else container
     first = list(islice(entries if base is dict else base.__iter__(container), most))

@@ -5,13 +5,13 @@ from __future__ import annotations
 import ast
 import sys
 from collections import defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from enum import Enum, auto
 from functools import lru_cache
 
 from elastic_train.replica.script.running_source import tree_of
 from elastic_train.replica.script.scopes import Variable
-from elastic_train.replica.script.source_walk import name_of
+from elastic_train.replica.script.source_walk import assigned_by, name_of
 from elastic_train.replica.script.variables import attributes_of, is_installed, script_frames
 
 CLOCKS = ("time", "monotonic", "perf_counter", "time_ns", "now")
@@ -26,6 +26,8 @@ class NameRole(Enum):
     """It is read from a clock, is set by a signal's handler, or lets the script configure something once."""
     ONCE = auto()
     """It lets some call happen once, as in ``if n == 0:``."""
+    GUARD = auto()
+    """It is assigned under a test of its own, as in ``if step != last:``, and is no count that begins again."""
     CALLS_METHOD = auto()
     """It decides on a call of its own object, which may assign any attribute."""
 
@@ -76,17 +78,24 @@ def _roles_by(line: ast.AST, handlers: set[str]) -> Iterator[tuple[ast.AST, Coll
         case ast.FunctionDef(name) if name in handlers:
             yield from ((each, {NameRole.OF_PROCESS}) for each in ast.walk(line) if _is_assigned(each))
         case ast.If(test, body):
-            inner = [each for own in body for each in ast.walk(own)]
-            calls = [each.func for each in inner if isinstance(each, ast.Call)]
-            objects = [each.value for each in calls if isinstance(each, ast.Attribute)]
-            changed: set[NameRole | str] = set(map(name_of, [*filter(_is_assigned, inner), *objects]))
-            sets_up = any(configures(name) or name in _STARTING for name in map(name_of, calls))
-            once: set[NameRole | str] = (
-                {NameRole.ONCE, NameRole.OF_PROCESS} if sets_up else {NameRole.ONCE} if calls else set()
-            )
-            for part in ast.walk(test):
-                yield part, changed | {NameRole.CALLS_METHOD} if "self" in changed else changed
-                yield from ((each, once) for each in _tested_for_once(part))
+            yield from _roles_by_test(test, [each for own in body for each in ast.walk(own)])
+
+
+def _roles_by_test(test: ast.expr, block: Sequence[ast.AST]) -> Iterator[tuple[ast.AST, Collection[NameRole | str]]]:
+    calls = [each.func for each in block if isinstance(each, ast.Call)]
+    objects = [each.value for each in calls if isinstance(each, ast.Attribute)]
+    changed = set(map(name_of, [*filter(_is_assigned, block), *objects]))
+    sets_up = any(configures(name) or name in _STARTING for name in map(name_of, calls))
+    assigned = dict(pair for line in block for pair in assigned_by(line))
+    counts = {name for name, value in assigned.items() if type(getattr(value, "value", None)) is int}
+    for part in ast.walk(test):
+        yield part, [*changed, NameRole.CALLS_METHOD] if "self" in changed else changed
+        if name_of(part) in assigned.keys() - counts - {""}:
+            yield part, [NameRole.GUARD]
+        for each in _tested_for_once(part) if calls else ():
+            is_later = isinstance(part, ast.Compare) and isinstance(part.ops[0], ast.Gt | ast.GtE)
+            is_first = sets_up and not is_later and name_of(each) not in counts
+            yield each, [NameRole.ONCE, NameRole.OF_PROCESS] if is_first else [NameRole.ONCE]
 
 
 def _is_assigned(node: ast.AST) -> bool:

@@ -82,7 +82,8 @@ class Remembered:
         self._other_sums = [each for each in sums if each not in self._plain_sums]
         """A guard decides on each, or may be among its entries."""
         self.unseen = UnseenChanges(objects, loop, choice.verdicts(), carried)
-        self._careful_undo = CarefulUndo(choice.guards(), self.unseen.name_of)
+        self._careful_undo = CarefulUndo(self.unseen.name_of)
+        self._guards = choice.guards()
         self._files = loop.files
         self._saving_lines = {each.places for each, _ in choice.asks_to_save()}
         generators = {path: each.read() for path, each in self._variables.items() if is_generator(each.read())}
@@ -134,8 +135,8 @@ class Remembered:
 
     def begin_batch(self) -> None:
         self.unseen.begin_batch()
-        self._undo = Undo(self._plain_sums, self.unseen.name_of)
-        self._careful_undo.begin_batch(self._with_unseen())
+        self._undo = Undo(self._plain_sums, self.unseen.name_of, are_sums=True)
+        self._careful_undo.begin_batch(self._with_unseen(), [*self._guards, *self.unseen.guards])
 
     def before_step(self) -> None:
         """Call it when ``run.step`` begins."""
@@ -144,7 +145,9 @@ class Remembered:
     @contextmanager
     def taken_back(self) -> Iterator[None]:
         """Undo what the block adds to those that steer the training."""
-        undo = Undo([each for path, each in self._sums.items() if path in self._training], self.unseen.name_of)
+        undo = Undo(
+            [each for path, each in self._sums.items() if path in self._training], self.unseen.name_of, are_sums=True
+        )
         try:
             yield
         finally:
@@ -286,7 +289,9 @@ class _Choice:
     def guards(self) -> list[Variable]:
         """Return the script's flags and numbers that let something happen only once, as in ``if epoch != last:``."""
         guards = (each for each in self._loop.changes if self._is_guard(each) and not self._is_of_library(each))
-        return [each for each in guards if _is_unset(each) or type(each.read()) in SCALARS]
+        return [
+            each for each in guards if (_is_unset(each) or type(each.read()) in SCALARS) and not self._adds_up(each)
+        ]
 
     def verdicts(self) -> Verdicts:
         chosen = {*self.needed, *(each for each in self.wanted if type(each.read()) is not list)}

@@ -201,6 +201,9 @@ class _Walk(StatementWalk):
             return member
         given = list(map(self._value, call.args))
         named = {each.arg or "": self._value(each.value) for each in call.keywords}
+        # The name in ``getattr(self, phase)()`` decides on all that the method does.
+        choice = as_tested(self._sources(call.func.args[1:] if isinstance(call.func, ast.Call) else ()))
+        around, self._around = self._around, self._around | choice
         results = [self._call_of(call, function, receiver, given, named)]
         if others := self._other_callees(name_of(call.func), function, receiver):
             was_in_candidate, self._is_in_candidate = self._is_in_candidate, True
@@ -209,7 +212,8 @@ class _Walk(StatementWalk):
                     with self._with_own_lines(not was_in_candidate):
                         results.append(self._call_of(call, *each, given, named))
             self._is_in_candidate = was_in_candidate
-        return any_of(results)
+        self._around, result = around, any_of(results)
+        return result._replace(sources=result.sources | choice)
 
     def _member_asked_by(self, call: ast.Call, receiver: Traced | None) -> Traced | None:
         """Return it for a dict's ``get``, and for ``getattr`` with a known name."""
@@ -220,7 +224,7 @@ class _Walk(StatementWalk):
                 member = self._value(ast.Attribute(whole, name))
             case _:
                 return None
-        return member._replace(sources=member.sources | self._sources(default))
+        return member._replace(sources=member.sources | self._sources([key, *default]))
 
     def _other_callees(
         self, name: str, function: Traced, receiver: Traced | None

@@ -68,6 +68,14 @@ def name_of(node: ast.AST) -> str:
     return ""
 
 
+def assigned_by(line: ast.AST) -> Iterator[tuple[str, ast.expr]]:
+    """Yield the names of an assignment, each with its value."""
+    if isinstance(line, ast.Assign):
+        for target in line.targets:
+            pairs = zip(getattr(target, "elts", [target]), getattr(line.value, "elts", [line.value]), strict=False)
+            yield from ((name_of(each), value) for each, value in pairs)
+
+
 class _ReadError(Exception):
     """Ends a walk."""
 

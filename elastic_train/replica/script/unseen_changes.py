@@ -102,6 +102,8 @@ class UnseenChanges:
         self._needs: dict[str, str] = {}
         self.taken_back: dict[Hashable, Variable] = {}
         """After a batch that has ended no step."""
+        self.guards: list[Variable] = []
+        """Those of them that let something happen only once."""
 
     def tensors(self) -> Iterator[tuple[str, Numbers]]:
         """Yield those that the script has now, each by the path that it would have among the ``values``."""
@@ -174,6 +176,9 @@ class UnseenChanges:
             numbers = [each for each, value in values.items() if type(value) in (bool, int, float)]
             beside = numbers if variable.owner is not None else []
             others = [each for each in map(scope, beside) if each.key not in self._seen]
+            self.guards += (
+                [variable] if NameRole.GUARD in roles_of(variable) and type(variable.read()) in SCALARS else []
+            )
             self.taken_back |= {each.key: each for each in (variable, *others)}
         return key
 

@@ -357,6 +357,16 @@ CARRIED = {
     "a total by default": lines(
         "own = collections.defaultdict(int)", "own['a'] += step", after="results.append(dict(own))"
     ),
+    "a name for getattr": lines(
+        "own, phase = types.SimpleNamespace(early=1, late=2), 'early'",
+        "if step == 3: phase = 'late'",
+        top="scale = getattr(own, phase)",
+    ),
+    "of a method": lines(
+        "class Own:\n    def of_early(self): return 1\n    def of_late(self): return 2\nown, phase = Own(), 'early'",
+        "if step == 3: phase = 'late'",
+        top="scale = getattr(own, f'of_{phase}')()",
+    ),
     "a total": lines("total = 0", "total += step", after="results.append(total)"),
     "the last measure": lines("last = None", "if step % 99 == 5: last = measure()", after="results.append(last)"),
 }

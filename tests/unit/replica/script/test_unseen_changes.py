@@ -52,6 +52,11 @@ CHANGED = {
         CALLBACK.format("if x > 2 and not self.done: self.done = True; optimizer.param_groups[0]['lr'] /= 2"),
         "fire(step)",
     ),
+    "that halves it after a patience": lines(
+        CALLBACK.format("self.n += 1\n        if self.n == 4: self.n = 0; set_rate()")
+        + "def set_rate(): optimizer.param_groups[0]['lr'] /= 2",
+        "fire(0)",
+    ),
     "a bank's data": lines(
         "bank = torch.zeros(99_999)\nput = lambda x: bank.data[7].add_(x)", "put(step)", top="scale = bank.sum()"
     ),
@@ -310,6 +315,13 @@ COUNTED = {
     "a number by a computed key": ("own = collections.Counter()", "own[min('a')] += 1", "own['a']"),
     "by a constant one": ("own = collections.defaultdict(int)", "own['a'] += 1", "own['a']"),
     "by get": ("own = {}", "own['a'] = own.get('a', 0) + 1", "own['a']"),
+    "beside a smoothed loss": (
+        "own, smooth = {'a': []}, None",
+        "own[min(own)].append(1)\nif smooth is None: smooth = 1.0\nelse: smooth = 0.9 * smooth + 0.2\npass",
+        "len(own['a'])",
+    ),
+    "in a large tensor": ("own = torch.zeros(300, 300)", "own = own + 1", "own[0, 0].item()"),
+    "in place": ("own = torch.zeros(300, 300)", "own += 1", "own[0, 0].item()"),
     "in an array": ("import numpy\nown = numpy.zeros(2)", "own[run.step_number % 2] += 1", "own.sum()"),
 }
 
@@ -386,6 +398,31 @@ def test_a_sum_that_a_guard_resets_advances_once_in_a_step(with_batches_taken_ov
         2,
         3,
     ]
+
+
+def test_the_lines_after_a_step_find_the_entry_of_its_last_batch(with_batches_taken_over):
+    top = "task = int(_[0]) % 7; tasks.setdefault(task, []).append(1)"
+
+    assert (
+        with_batches_taken_over("tasks = {}", "results.append(tasks[task][-1])", top=top, after="use(tasks)")
+        == [1] * STEPS
+    )
+
+
+def test_a_hidden_guard_of_each_step_holds_when_a_replica_goes_missing(run_as_launched, monkeypatch):
+    end_batch = Remembered.end_batch
+    monkeypatch.setattr(Remembered, "end_batch", lambda self, _: end_batch(self, 1))
+    before = CALLBACK.format("if x != self.n: self.n = x; optimizer.param_groups[0]['calls'] += 1")
+    # The first batch of each early step does nothing, as if there were none.
+    top = "if run.step_number > 4 or has_begun: fire(run.step_number)\nhas_begun = True"
+    text = lines(
+        before + "has_begun, optimizer.param_groups[0]['calls'] = False, 0",
+        "has_begun = False",
+        top=top,
+        header="_ in run.batches(range(50), 2, accumulate=2)",
+    )
+
+    assert run_as_launched(TOP + text)["optimizer"].param_groups[0]["calls"] == STEPS
 
 
 def test_a_take_back_keeps_no_activation_alive(run_as_launched):
