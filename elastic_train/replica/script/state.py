@@ -258,13 +258,10 @@ class ScriptState:
         """Each travels whole or not at all, and is a problem only if the run cannot do without it."""
         content, encoder.takes_histories = {}, True
         for path, value in values.items():
-            problems, encoded = len(encoder.problems), encoder.encode(value, prefix + path)
-            if encoder.problems[problems:]:
-                encoder.problems[problems:] = filter(
-                    None, [self._remembered.why_not_carried(path, encoder.problem_kind)]
-                )
-            else:
+            if (encoded := encoder.encode_whole(value, prefix + path)) is not MISSING:
                 content[prefix + path] = encoded
+            elif why := self._remembered.why_not_carried(path, encoder.problem_kind):
+                encoder.problems.append(why)
         encoder.takes_histories = False
         return content
 

@@ -18,7 +18,7 @@ from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
 from datetime import date, datetime, timedelta
 from functools import lru_cache
-from itertools import filterfalse
+from itertools import filterfalse, islice
 from pathlib import PosixPath
 from types import SimpleNamespace
 from typing import Any, cast
@@ -131,9 +131,22 @@ class ValueEncoder:
             self.problem_kind = type(value).__name__
             self.problems.append(f"{path} is a {self.problem_kind}, {reason}")
             return [_KEPT]
-        if may_repeat:
+        # A name carries nothing of its object, which may still travel as a copy of the weights.
+        if may_repeat and encoded[0] != "named":
             self._seen[identity] = path, value
         return encoded
+
+    def encode_whole(self, value: Any, path: str) -> Any:
+        """Return MISSING if a part cannot be carried. No later value then refers to another part of it."""
+        problems, seen, tensors = len(self.problems), len(self._seen), len(self.tensors)
+        encoded = self.encode(value, path)
+        if len(self.problems) == problems:
+            return encoded
+        del self.problems[problems:]
+        self._seen = dict(islice(self._seen.items(), seen))
+        self.tensors = dict(islice(self.tensors.items(), tensors))
+        self.arrays = {at: each for at, each in self.arrays.items() if at in self.tensors}
+        return MISSING
 
     def _encode_new(self, value: Any, path: str) -> list[Any]:
         kind = type(value).__name__

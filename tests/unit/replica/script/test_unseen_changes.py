@@ -302,6 +302,19 @@ def test_what_belongs_to_a_process_stays_behind(kind, is_in_function, result_of,
     assert not carried
 
 
+def test_a_copy_of_the_weights_travels_although_a_changed_dict_names_it(result_of):
+    before = (
+        "mean = copy.deepcopy(model).requires_grad_(False)\nown = {'mean': mean}\nnote = lambda x: own.update(last=x)"
+    )
+    text = lines(
+        before,
+        "note(step); mean.weight.lerp_(model.weight.detach(), 0.1)",
+        after="results.append(mean.weight.tolist())",
+    )
+
+    assert result_of(text, restart=RESTART) == result_of(text)
+
+
 def test_a_change_in_the_last_step_before_a_restart_is_found(result_of):
     text = lines("own = types.SimpleNamespace(a=1)", f"if step == {RESTART}: setattr(own, 'a', 2)", top="scale = own.a")
 
