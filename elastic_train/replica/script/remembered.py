@@ -554,7 +554,8 @@ def find_remembered(
         each
         for each in script_frames(with_trainer=True)
         if not is_installed(each.f_code.co_filename) or each.f_globals.get("__name__") == OWN_TRAINER
-        if not each.f_code.co_flags & inspect.CO_GENERATOR
+        # Before Python 3.12 a comprehension has a frame of its own.
+        if not (each.f_code.co_flags & inspect.CO_GENERATOR or each.f_code.co_name.endswith("comp>"))
     ]
     for frame in frames:
         if loops := loops_after(frame, joined_at.get(id(frame), 0)):

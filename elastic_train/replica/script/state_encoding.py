@@ -525,7 +525,9 @@ def _stacked_on_host(tensors: list[torch.Tensor]) -> torch.Tensor:
 def _is_record_class(kind: type) -> bool:
     classes = [each for each in kind.__mro__[:-1] if each.__module__ not in ("abc", "typing")]
     special = {"__new__", "__del__", "__array__"} | (set() if dataclasses.is_dataclass(kind) else {"__slots__"})
-    if not all(is_followed(each) and not special & vars(each).keys() for each in classes):
+    if any(
+        special & vars(each).keys() or not (is_followed(each) or dataclasses.is_dataclass(each)) for each in classes
+    ):
         return False
     # A checkpoint must not choose among all classes that are loaded.
     files = files_with(object) | {each.f_code.co_filename for each in script_frames()}
