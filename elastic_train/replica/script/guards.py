@@ -16,7 +16,6 @@ from elastic_train.replica.script.other_optimizers import OtherOptimizers
 from elastic_train.replica.script.remembered import Remembered, find_remembered
 from elastic_train.replica.script.state import ScriptState
 from elastic_train.replica.script.state_encoding import is_generator
-from elastic_train.replica.script.statement_walk import TrainedParts
 from elastic_train.replica.script.step import ScriptStep
 from elastic_train.replica.script.unseen_changes import ScriptObjects
 from elastic_train.replica.script.variables import Found, reached_from, script_variables
@@ -98,7 +97,7 @@ class Guards:
         return find_remembered(
             evaluate,
             joined_at,
-            TrainedParts(self._model, _ids(parts)),
+            _ids(parts),
             _ids(carried) | memory,
             ScriptObjects(objects, hooks),
         )

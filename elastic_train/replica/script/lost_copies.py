@@ -21,7 +21,7 @@ from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.replica.script.liveness import is_attribute_live, is_variable_live
 from elastic_train.replica.script.matrices import Matrices, is_near
 from elastic_train.replica.script.running_source import keep_sources
-from elastic_train.replica.script.variables import Found, TensorPlace, places_in
+from elastic_train.replica.script.variables import Found, TensorPlace, class_of, places_in
 from elastic_train.tensors.samples import Numbers, is_plain_float, memory_of, sample, some_numbers, spread
 
 _TIME_PER_SEARCH = 200
@@ -50,8 +50,7 @@ class _Name(NamedTuple):
     def is_live(self) -> bool:
         found = self.found
         if found.outer and found.attribute:
-            owner = found.outer.value
-            kind = owner if issubclass(type(owner), type) else type(owner)
+            kind = class_of(found.outer.value)
             return is_attribute_live(found.attribute, self.key, found.outer.path.rpartition(".")[2], kind)
         function, _, name = found.path.rpartition("().")
         return is_variable_live(name, self.key, function, is_in_closure=found.outer is not None)

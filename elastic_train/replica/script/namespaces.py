@@ -23,6 +23,7 @@ from elastic_train.replica.script.variables import (
     OF_MODULES,
     Found,
     attributes_of,
+    class_of,
     entries_in,
     has_threads,
     is_container,
@@ -201,7 +202,7 @@ def _own_file(value: Any) -> dict[str, Any]:
         return value.__globals__ if is_own else {}
     if type(value) is Namespace and "__file__" in vars(value):
         return vars(value)
-    kind = value if issubclass(type(value), type) else type(value)
+    kind = class_of(value)
     return attributes_of(sys.modules.get(kind.__module__)) if is_of_script(kind) else {}
 
 

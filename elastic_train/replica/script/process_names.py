@@ -12,7 +12,7 @@ from functools import lru_cache
 from elastic_train.replica.script.running_source import tree_of
 from elastic_train.replica.script.scopes import Variable
 from elastic_train.replica.script.source_walk import assigned_by, name_of
-from elastic_train.replica.script.variables import attributes_of, is_installed, script_frames
+from elastic_train.replica.script.variables import attributes_of, class_of, is_installed, script_frames
 
 CLOCKS = ("time", "monotonic", "perf_counter", "time_ns", "now")
 _CONFIGURING = ("train", "eval", "apply", "requires_grad_", "to", "setattr", "gradient_checkpointing_enable")
@@ -39,7 +39,7 @@ def configures(function: str) -> bool:
 
 def roles_of(variable: Variable) -> set[NameRole | str]:
     """Return them together with the names that are assigned or called in the blocks on which it decides."""
-    kind = variable.owner if issubclass(type(variable.owner), type) else type(variable.owner)
+    kind = class_of(variable.owner)
     modules = [*(each.__module__ for each in kind.__mro__), variable.path.rpartition(".")[0]]
     files = {str(attributes_of(sys.modules.get(each)).get("__file__", "")) for each in modules} - {""}
     files |= {each.f_code.co_filename for each in script_frames()}

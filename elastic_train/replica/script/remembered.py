@@ -42,7 +42,6 @@ from elastic_train.replica.script.state_encoding import (
     SCALARS,
     is_generator,
 )
-from elastic_train.replica.script.statement_walk import TrainedParts
 from elastic_train.replica.script.undoing import CarefulUndo, Undo
 from elastic_train.replica.script.unseen_changes import ScriptObjects, UnseenChanges, Verdicts
 from elastic_train.replica.script.variables import OWN_TRAINER, is_installed, script_frames
@@ -538,7 +537,7 @@ class _Choice:
 def find_remembered(
     evaluate: Callable[[], object] | None,
     joined_at: Mapping[int, int],
-    parts: TrainedParts,
+    parts: Container[int],
     carried: Container[int],
     objects: ScriptObjects,
 ) -> Remembered:

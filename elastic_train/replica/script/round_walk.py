@@ -42,7 +42,6 @@ from elastic_train.replica.script.statement_walk import (
     MOST_LINES,
     OF_LAYOUT,
     StatementWalk,
-    TrainedParts,
     as_tested,
 )
 from elastic_train.replica.script.traced import (
@@ -86,7 +85,7 @@ _MOVING_FILES = (
 
 
 def follow_round(
-    frame: FrameType, loops: Sequence[ast.For | ast.While], evaluate: Callable[[], object] | None, parts: TrainedParts
+    frame: FrameType, loops: Sequence[ast.For | ast.While], evaluate: Callable[[], object] | None, parts: Container[int]
 ) -> Round:
     """Follow the last of the ``loops``, around which the others are."""
     variables, loop = Variables(), loops[-1]
@@ -108,7 +107,7 @@ class _Walk(StatementWalk):
         variables: Variables,
         frame: FrameType,
         loop: ast.For | ast.While,
-        parts: TrainedParts,
+        parts: Container[int],
         first: _Walk | None,
         emptied: Container[str] = (),
     ) -> None:

@@ -70,21 +70,18 @@ class _Call(NamedTuple):
     """Of the statements that have led there."""
 
 
-class TrainedParts(NamedTuple):
-    """The objects whose change is an effect."""
-
-    model: torch.nn.Module
-    ids: Container[int]
-
-
 class StatementWalk(ABC):
     """In the scope of one running frame."""
 
     def __init__(
-        self, variables: Variables, frame: FrameType, parts: TrainedParts, changing: Collection[Variable] | None
+        self, variables: Variables, frame: FrameType, parts: Container[int], changing: Collection[Variable] | None
     ) -> None:
-        """The variables that are not ``changing`` are settings, which may rule out a branch. None: not yet known."""
-        self._variables, (self._model, self._parts), self._changing = variables, parts, changing
+        """
+        Args:
+            parts: the ids of the objects whose change is an effect.
+            changing: the other variables are settings, which may rule out a branch. None: not yet known.
+        """
+        self._variables, self._parts, self._changing = variables, parts, changing
         self._round = Round()
         self._scope: Scope = variables.of_running(frame)
         self._calls = [_Call(frame.f_code.co_filename, frozenset(), [])]
@@ -237,7 +234,7 @@ class StatementWalk(ABC):
             if before.get(variable) is not value:
                 self._values[variable] = any_of([value, before.get(variable) or self._first_value(variable)])
 
-    def _modules(self, model: Any, path: str = "model") -> list[Traced]:
+    def _modules(self, model: Any, path: str) -> list[Traced]:
         return [
             Traced(known=each, variable=Variable(path + at), is_part=id(each) in self._parts)
             for at, each in modules_of(model)

@@ -30,6 +30,7 @@ from elastic_train.replica.script.state_encoding import MISSING, SCALARS, is_gen
 from elastic_train.replica.script.variables import (
     Found,
     attributes_of,
+    class_of,
     has_threads,
     is_container,
     is_followed,
@@ -302,6 +303,5 @@ def _is_number(value: Any) -> bool:
 
 
 def _is_of_script(variable: Variable) -> bool:
-    owner = variable.owner
-    kind = owner if issubclass(type(owner), type) else type(owner)
+    kind = class_of(variable.owner)
     return is_of_script(kind) or not is_followed(kind)

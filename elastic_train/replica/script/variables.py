@@ -194,6 +194,12 @@ def _is_for_threads(kind: type) -> bool:
     return str(kind.__module__).partition(".")[0] in ("threading", "queue", "concurrent")
 
 
+def class_of(owner: Any) -> type:
+    """Return that of an object, or a class itself."""
+    kind: type = owner if issubclass(type(owner), type) else type(owner)
+    return kind
+
+
 def is_of_script(kind: type) -> bool:
     module = vars(kind).get("__module__")
     file = str(attributes_of(sys.modules.get(str(module))).get("__file__") or "")
