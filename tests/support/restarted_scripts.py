@@ -32,6 +32,26 @@ class Meter:
     def __init__(self): self.total = 0
     def add(self, x): self.total += x; return self.total
 """
+METRIC_LOGGER = """
+class Smoothed:
+    def __init__(self): self.last, self.total = collections.deque(maxlen=3), 0
+    def update(self, value): self.last.append(value); self.total += value
+class Logger:
+    def __init__(self): self.meters, self.out = collections.defaultdict(Smoothed), out
+    def update(self, **figures):
+        for name, value in figures.items(): self.meters[name].update(value)
+    def __getattr__(self, name): return self.meters[name]
+logger = Logger()
+"""
+# The walk does not follow `map`.
+CALLBACK = """
+class Callback:
+    n, total, best, done = 0, 0, None, False
+    def __call__(self, x):
+        {}
+def fire(x): list(map(callback, [x]))
+callback = Callback()
+"""
 LIBRARY = """
 import functools, time, torch
 class Sum(torch.nn.Module):

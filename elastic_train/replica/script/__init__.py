@@ -33,7 +33,7 @@
 - ``namespaces``: compares its variables and objects with what they were before the loop, for that
 - ``marks``: what shows a change in a value
 - ``undoing``: takes back a change in a value
-- ``process_names``: tells which of its numbers seem to be about one process
+- ``name_roles``: tells from its source what it does with a name
 - ``log_files``: finds the files that its loop adds to
 - ``deputy``: lets another replica save if the first fails just then
 - ``liveness``: tells whether it may still read a variable

@@ -17,7 +17,7 @@ import torch
 from torch import nn
 
 from elastic_train.replica.script.marks import cost_of, digest_of, mark_of
-from elastic_train.replica.script.scopes import Scope, Variables, static_attribute
+from elastic_train.replica.script.scopes import Scope, Variable, Variables, static_attribute
 from elastic_train.replica.script.state_encoding import MISSING, is_generator
 from elastic_train.replica.script.variables import (
     OF_MODULES,
@@ -47,12 +47,19 @@ _Contents = tuple[Mapping[str, Any], Scope]
 class Namespaces:
     """Those that are there before the loop, by paths that are the same in each process."""
 
-    def __init__(self, objects: Iterable[Found], used: Container[int], carried: Container[int]) -> None:
+    def __init__(
+        self,
+        objects: Iterable[Found],
+        used: Container[int],
+        carried: Container[int],
+        may_be_filled: Callable[[Variable], bool],
+    ) -> None:
         """
         Args:
             objects: all that the script's variables lead to.
             used: the ids of those that the result depends on. Any other of a library is left out.
             carried: the ids of the objects and the memory of the tensors that travel anyway.
+            may_be_filled: tells the large values that are no data, and must be read whole.
         """
         self._variables, self._carried = Variables(), carried
         self._objects: dict[str, Callable[[], Any]] = {}
@@ -73,7 +80,10 @@ class Namespaces:
                     self._contents[path] = partial(self._of_object, path)
         for name, own in files.items():
             self._contents[f"file {name}"] = partial(self._of_file, own)
-        self._sampled = set(self._largest())
+        self._is_whole = {
+            (path, name): may_be_filled(self._contents[path]()[1](name)) for path, name in self._largest()
+        }
+        """Of the large values."""
         self._first = {path: self._marks(path) for path in self._contents}
         self._first_tables = {path: self._tables(path) for path in self._contents}
 
@@ -145,7 +155,9 @@ class Namespaces:
         for name, value in list(self._contents[path]()[0].items()):
             if is_plain_name(name):
                 # One that has grown differs anyway.
-                is_whole = (path, name) not in self._sampled and cost_of(value) <= _MOST_READ
+                is_whole = (
+                    self._is_whole[path, name] if (path, name) in self._is_whole else cost_of(value) <= _MOST_READ
+                )
                 marks[name] = (
                     digest_of(value)
                     if is_generator(value)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import inspect
+import math
 import os
 from collections import deque
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
@@ -33,7 +34,7 @@ from elastic_train.replica.script.dependence import (
 )
 from elastic_train.replica.script.liveness import is_variable_live, line_of, lines_around, loops_after
 from elastic_train.replica.script.marks import digest_of
-from elastic_train.replica.script.process_names import NameRole, roles_of
+from elastic_train.replica.script.name_roles import NameRole, roles_of
 from elastic_train.replica.script.round_walk import follow_round
 from elastic_train.replica.script.scopes import Variable
 from elastic_train.replica.script.source_walk import name_of
@@ -42,13 +43,15 @@ from elastic_train.replica.script.state_encoding import (
     SCALARS,
     is_generator,
 )
-from elastic_train.replica.script.undoing import CarefulUndo, Undo
+from elastic_train.replica.script.undoing import CarefulUndo, Treatment, Undo, UndoRules
 from elastic_train.replica.script.unseen_changes import ScriptObjects, UnseenChanges, Verdicts
 from elastic_train.replica.script.variables import OWN_TRAINER, is_installed, script_frames
 
 _PLAIN = (*SCALARS, np.ndarray, torch.Tensor)
 _LOOKED_AT = 16
 """The entries of a container that tell whether it is plain."""
+_MOST_UNCOUNTED = 1 << 22
+"""A larger sum without a count is likely to be a bank of features, which is too large to copy for each batch."""
 _SEED = " (seed)"
 _NO_OBJECTS = ScriptObjects([], {})
 
@@ -81,7 +84,9 @@ class Remembered:
         self._other_sums = [each for each in sums if each not in self._plain_sums]
         """A guard decides on each, or may be among its entries."""
         self.unseen = UnseenChanges(objects, loop, choice.verdicts(), carried)
-        self._careful_undo = CarefulUndo(self.unseen.name_of)
+        self._is_counted = {each: choice.is_counted(each) for each in sums}
+        self._rules = UndoRules(self.unseen.name_of, self._treatment)
+        self._careful_undo = CarefulUndo(self._rules)
         self._guards = choice.guards()
         self._files = loop.files
         self._saving_lines = {each.places for each, _ in choice.asks_to_save()}
@@ -134,7 +139,7 @@ class Remembered:
 
     def begin_batch(self) -> None:
         self.unseen.begin_batch()
-        self._undo = Undo(self._plain_sums, self.unseen.name_of, are_sums=True)
+        self._undo = Undo(self._plain_sums, self._rules)
         self._careful_undo.begin_batch(self._with_unseen(), [*self._guards, *self.unseen.guards])
 
     def before_step(self) -> None:
@@ -144,9 +149,7 @@ class Remembered:
     @contextmanager
     def taken_back(self) -> Iterator[None]:
         """Undo what the block adds to those that steer the training."""
-        undo = Undo(
-            [each for path, each in self._sums.items() if path in self._training], self.unseen.name_of, are_sums=True
-        )
+        undo = Undo([each for path, each in self._sums.items() if path in self._training], self._rules)
         try:
             yield
         finally:
@@ -179,6 +182,13 @@ class Remembered:
     def release(self) -> None:
         """Let the script free them."""
         vars(self).update(vars(Remembered()))
+
+    def _treatment(self, variable: Variable, tensor: Any) -> Treatment:
+        """A sum must go back with its count however large it is, or their mean would be wrong."""
+        if variable not in self._is_counted:
+            return Treatment.COPY if self.unseen.is_counted(variable, tensor) else Treatment.NONE
+        is_bank = not self._is_counted[variable] and math.prod(getattr(tensor, "shape", ())) > _MOST_UNCOUNTED
+        return Treatment.KEEP if is_bank else Treatment.COPY
 
     def _with_unseen(self) -> list[Variable]:
         return [*self._other_sums, *self.unseen.taken_back.values()]
@@ -321,6 +331,11 @@ class _Choice:
         """Unlike what a flag lets happen only once in a step."""
         changes = (change for each in self._deciding_on(variable) for change in self._loop.changes[each])
         return self._adds_up(variable) and not any(Origin.STEPPED in each.data for each in changes)
+
+    def is_counted(self, variable: Variable) -> bool:
+        """Return whether another sum divides or indexes it, or is in its object."""
+        beside = (each for each in self._changes if each.owner is variable.owner is not None and self._adds_up(each))
+        return bool({*self._sums_with(variable), *beside} - {variable})
 
     def is_guarded(self, variable: Variable) -> bool:
         """As by ``if not done:``."""

@@ -33,7 +33,7 @@ from elastic_train.replica.script.log_files import (
     opened_path,
     path_text,
 )
-from elastic_train.replica.script.process_names import CLOCKS, configures
+from elastic_train.replica.script.name_roles import CLOCKS, configures
 from elastic_train.replica.script.scopes import Variable, Variables
 from elastic_train.replica.script.source_walk import name_of
 from elastic_train.replica.script.state_encoding import MISSING, is_generator
@@ -132,6 +132,7 @@ class _Walk(StatementWalk):
         self._run(lines_around(self._frame, self._loop)[1])
         loop.read_after |= self._round.read_first
         loop.written |= self._round.written
+        loop.together += self._round.together
 
     def round(self, loops: Sequence[ast.stmt], evaluate: Callable[[], object] | None) -> Round:
         if isinstance(loop := self._loop, ast.For):

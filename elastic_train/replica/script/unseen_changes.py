@@ -23,14 +23,15 @@ from elastic_train import runtime
 from elastic_train.config import ConfigError
 from elastic_train.replica.script.dependence import Round
 from elastic_train.replica.script.marks import ends_of, is_table
+from elastic_train.replica.script.name_roles import NameRole, roles_of
 from elastic_train.replica.script.namespaces import Namespaces, is_plain_name, members_of
-from elastic_train.replica.script.process_names import NameRole, roles_of
 from elastic_train.replica.script.scopes import Variable, Variables
 from elastic_train.replica.script.state_encoding import MISSING, SCALARS, is_generator, is_record
 from elastic_train.replica.script.variables import (
     Found,
     attributes_of,
     class_of,
+    entries_in,
     has_threads,
     is_container,
     is_followed,
@@ -92,8 +93,12 @@ class UnseenChanges:
         self._seen -= {each.key for each in loop.changes if _is_metric(each.owner)}
         self._kept = {each.key for each in loop.read_first | loop.read_after}
         """Those whose values outlast a round."""
-        self._namespaces = Namespaces(objects.found, self._uses_of_objects, carried)
+        self._namespaces = Namespaces(objects.found, self._uses_of_objects, carried, self._may_be_filled)
         self._first_tensors = weakref.WeakValueDictionary({id(each): each for _, each in self.tensors()})
+        self._found_tensors: Mapping[int, Any] = {}
+        """At the last search. One that is still there in a later batch is no activation."""
+        self._counting: set[int] = set()
+        """The ids of the objects with a number among the found changes."""
         self._batches, self._next_at = 0, 0.0
         self._of_data: set[tuple[str, str]] = set()
         """What has changed while the first batch was read, as a tokenizer's cache does, or a thread's count."""
@@ -132,6 +137,13 @@ class UnseenChanges:
                     self._add(path, variable.name)
                 elif (what := self._use_of(variable)) and self._has_lost_object(variable):
                     self._needs[self._add(path, variable.name)] = f"`{variable.path}` for {what}"
+        inner = (each for variable in self._found.values() for _, each in entries_in(variable.read(), 2))
+        tensors = {id(each): each for each in inner if type(each) in (torch.Tensor, np.ndarray)}
+        self._found_tensors = weakref.WeakValueDictionary(tensors)
+
+    def is_counted(self, variable: Variable, tensor: Any) -> bool:
+        """Return whether that tensor of the variable seems to be a sum, whose count is in the same object."""
+        return id(variable.owner) in self._counting and id(tensor) in self._found_tensors
 
     def values(self) -> dict[str, Any]:
         """Return what a peer or a checkpoint must get."""
@@ -177,11 +189,21 @@ class UnseenChanges:
             numbers = [each for each, value in values.items() if type(value) in (bool, int, float)]
             beside = numbers if variable.owner is not None else []
             others = [each for each in map(scope, beside) if each.key not in self._seen]
-            self.guards += (
-                [variable] if NameRole.GUARD in roles_of(variable) and type(variable.read()) in SCALARS else []
-            )
-            self.taken_back |= {each.key: each for each in (variable, *others)}
+            if variable.owner is not None and _is_number(variable.read()):
+                self._counting.add(id(variable.owner))
+            for each in (variable, *others):
+                if (
+                    each.key not in self.taken_back
+                    and type(each.read()) in SCALARS
+                    and NameRole.GUARD in roles_of(each)
+                ):
+                    self.guards.append(each)
+                self.taken_back[each.key] = each
         return key
+
+    def _may_be_filled(self, variable: Variable) -> bool:
+        """Return whether a function that the walk has not entered assigns to its entries."""
+        return not self._is_seen(variable) and NameRole.FILLED in roles_of(variable)
 
     def _is_seen(self, variable: Variable) -> bool:
         return variable.key in self._seen or id(variable.read()) in self._seen_dicts

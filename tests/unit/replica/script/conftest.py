@@ -12,6 +12,7 @@ from elastic_train.api import alone
 from elastic_train.api.script_loop import ScriptLoop
 from elastic_train.replica.script import lost_copies, running_source, variables
 from elastic_train.replica.script.guards import Guards
+from elastic_train.replica.script.remembered import Remembered
 from tests.support.restarted_scripts import LIBRARY, STEPS, TOP
 
 
@@ -35,6 +36,13 @@ def run_as_launched(tmp_path, monkeypatch):
     # Other tests' modules are none of the script's.
     monkeypatch.setattr(running_source, "is_installed", lambda file: not file.startswith(str(tmp_path)))
     return run
+
+
+@pytest.fixture
+def as_survivor(monkeypatch):
+    """With ``accumulate=2``, a step's first batch then stands for one that a survivor has taken over."""
+    end_batch = Remembered.end_batch
+    monkeypatch.setattr(Remembered, "end_batch", lambda self, _: end_batch(self, 1))
 
 
 class KilledError(Exception):

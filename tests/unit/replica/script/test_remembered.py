@@ -736,10 +736,7 @@ def test_what_cannot_be_carried_is_refused_by_name(kind, is_in_function, result_
     [("0", "own += 1"), ("torch.zeros(())", "own += 1"), ("[]", "own.append(1)")],
     ids=["number", "tensor", "list"],
 )
-def test_a_batch_that_ends_no_step_is_not_counted(before, change, run_as_launched, monkeypatch):
-    end_batch = Remembered.end_batch
-    # The second batch of each step stands for one that a survivor has taken over.
-    monkeypatch.setattr(Remembered, "end_batch", lambda self, _: end_batch(self, 1))
+def test_a_batch_that_ends_no_step_is_not_counted(before, change, run_as_launched, as_survivor):
     top = f"{change}; scale = torch.as_tensor(own).sum().item()"
 
     own = run_as_launched(TOP + lines(f"own = {before}", top=top, header=ACCUMULATING))["own"]
@@ -749,10 +746,8 @@ def test_a_batch_that_ends_no_step_is_not_counted(before, change, run_as_launche
 
 @pytest.mark.parametrize("entry", ["", "state['g'] = "], ids=["in a variable", "in the state"])
 def test_each_batch_of_a_step_gets_the_same_numbers_of_a_generator_as_each_rank_does(
-    entry, run_as_launched, monkeypatch
+    entry, run_as_launched, as_survivor
 ):
-    end_batch = Remembered.end_batch
-    monkeypatch.setattr(Remembered, "end_batch", lambda self, _: end_batch(self, 1))
     before, top = f"g = {entry}torch.Generator().manual_seed(0)", "scale = torch.rand((), generator=g)"
 
     model = run_as_launched(TOP + lines(before, top=top, header=ACCUMULATING))["model"]
@@ -869,9 +864,7 @@ def test_a_callback_that_keeps_the_lowest_loss_of_its_evaluations_is_refused(res
         result_of(text.replace(".train()", ")._held_out_loss; own.train()"))
 
 
-def test_a_guard_is_not_taken_back_without_what_it_guards(run_as_launched, monkeypatch):
-    end_batch = Remembered.end_batch
-    monkeypatch.setattr(Remembered, "end_batch", lambda self, _: end_batch(self, 1))
+def test_a_guard_is_not_taken_back_without_what_it_guards(run_as_launched, as_survivor):
     top = "if run.step_number > 3 and not done: done = True; rate /= 2\nscale = rate"
 
     assert run_as_launched(TOP + lines("done, rate = False, 1", top=top, header=ACCUMULATING))["rate"] == 0.5

@@ -8,33 +8,12 @@ import pytest
 import torch
 
 from elastic_train.config import ConfigError
-from elastic_train.replica.script.remembered import Remembered
 from elastic_train.replica.script.state import ScriptState
 from elastic_train.replica.script.unseen_changes import UnseenChanges
-from tests.support.restarted_scripts import BATCHES, METER, RESTART, STEPS, TOP, lines
+from tests.support.restarted_scripts import BATCHES, CALLBACK, METER, METRIC_LOGGER, RESTART, STEPS, TOP, lines
 
 READ = "results.append({name: each.total for name, each in meters.items()})"
 FILL = "for name in 'ab': meters[name].add(step)"
-LOGGER = """
-class Smoothed:
-    def __init__(self): self.last, self.total = collections.deque(maxlen=3), 0
-    def update(self, value): self.last.append(value); self.total += value
-class Logger:
-    def __init__(self): self.meters, self.out = collections.defaultdict(Smoothed), out
-    def update(self, **figures):
-        for name, value in figures.items(): self.meters[name].update(value)
-    def __getattr__(self, name): return self.meters[name]
-logger = Logger()
-"""
-# The walk does not follow `map`.
-CALLBACK = """
-class Callback:
-    n, total, best, done = 0, 0, None, False
-    def __call__(self, x):
-        {}
-def fire(x): list(map(callback, [x]))
-callback = Callback()
-"""
 CHANGED = {
     "a callback that greets once": lines(
         CALLBACK.format("self.n += 1; optimizer.param_groups[0]['lr'] = self.n\n        if self.n == 1: print()"),
@@ -57,6 +36,11 @@ CHANGED = {
         + "def set_rate(): optimizer.param_groups[0]['lr'] /= 2",
         "fire(0)",
     ),
+    "a bank beyond what is read of data": lines(
+        "import numpy\nbank = numpy.zeros(5_000_000)\ndef put(x): bank[x] = x",
+        "list(map(put, [step]))",
+        top="scale = bank[:99].sum()",
+    ),
     "a bank's data": lines(
         "bank = torch.zeros(99_999)\nput = lambda x: bank.data[7].add_(x)", "put(step)", top="scale = bank.sum()"
     ),
@@ -74,9 +58,11 @@ CHANGED = {
     "one for each epoch": lines(
         METER + "meter = Meter()", "if step % 7 == 5: save(str(meter.total)); meter = Meter()\nmeter.add(step)"
     ),
-    "in a logger": lines(LOGGER, "logger.update(a=step)", after="results.append([logger.a.total, logger.a.last])"),
+    "in a logger": lines(
+        METRIC_LOGGER, "logger.update(a=step)", after="results.append([logger.a.total, logger.a.last])"
+    ),
     "a logger for each epoch": lines(
-        LOGGER,
+        METRIC_LOGGER,
         "if step == 4: logger = Logger()\nlogger.update(**{'a' if step < 9 else 'b': step})",
         after="results.append([logger.a.total, logger.b.total, logger.out])",
     ),
@@ -319,132 +305,6 @@ def test_a_change_in_the_last_step_before_a_restart_is_found(result_of):
     text = lines("own = types.SimpleNamespace(a=1)", f"if step == {RESTART}: setattr(own, 'a', 2)", top="scale = own.a")
 
     assert result_of(text, restart=RESTART) == result_of(text)
-
-
-COUNTED = {
-    "by partial": (METER + "add = functools.partial((meter := Meter()).add, 1)", "add()", "meter.total"),
-    "in a defaultdict": (METER + "own = collections.defaultdict(Meter)", "own[0].add(1)", "own[0].total"),
-    "in a logger": (LOGGER, "logger.update(a=1)", "logger.a.total"),
-    "a number by a computed key": ("own = collections.Counter()", "own[min('a')] += 1", "own['a']"),
-    "by a constant one": ("own = collections.defaultdict(int)", "own['a'] += 1", "own['a']"),
-    "by get": ("own = {}", "own['a'] = own.get('a', 0) + 1", "own['a']"),
-    "beside a smoothed loss": (
-        "own, smooth = {'a': []}, None",
-        "own[min(own)].append(1)\nif smooth is None: smooth = 1.0\nelse: smooth = 0.9 * smooth + 0.2\npass",
-        "len(own['a'])",
-    ),
-    "in a large tensor": ("own = torch.zeros(300, 300)", "own = own + 1", "own[0, 0].item()"),
-    "in place": ("own = torch.zeros(300, 300)", "own += 1", "own[0, 0].item()"),
-    "in an array": ("import numpy\nown = numpy.zeros(2)", "own[run.step_number % 2] += 1", "own.sum()"),
-}
-
-
-@pytest.fixture
-def with_batches_taken_over(run_as_launched, monkeypatch):
-    """Runs lines in which the first batch of each step stands for one that a survivor has taken over."""
-    end_batch = Remembered.end_batch
-    monkeypatch.setattr(Remembered, "end_batch", lambda self, _: end_batch(self, 1))
-    header = "_ in run.batches(range(50), 2, accumulate=2)"
-    return lambda *parts, **named: run_as_launched(TOP + lines(*parts, **named, header=header), out=None)["results"]
-
-
-@pytest.mark.parametrize("kind", COUNTED)
-def test_a_batch_that_ends_no_step_is_not_counted(kind, with_batches_taken_over):
-    before, change, count = COUNTED[kind]
-
-    seen = with_batches_taken_over(
-        before, f"results.append({count})", top=f"{change}; scale = {count}; results += [scale]"
-    )
-
-    # Those of a step's two batches, and after it. In the first steps the run has yet to find the count.
-    assert seen[2::3] == list(range(1, STEPS + 1))
-    assert seen[6:] == [step for step in range(3, STEPS + 1) for _ in range(3)]
-
-
-def test_a_reset_that_a_guard_allows_once_is_not_taken_back(with_batches_taken_over):
-    before = METER + "own, last = collections.defaultdict(Meter), 0"
-    top = "if run.step_number // 5 != last: last = run.step_number // 5; own = collections.defaultdict(Meter)"
-
-    assert with_batches_taken_over(before, "results.append(own[0].add(1))", top=top)[-4:] == [5, 1, 2, 3]
-
-
-@pytest.mark.parametrize(
-    ("before", "top"),
-    [
-        (
-            CALLBACK.format("self.n += 1\n        if x > self.total: self.total = x; results.append(self.n)"),
-            "fire(run.step_number // 5); count = callback.n",
-        ),
-        (
-            "own = collections.defaultdict(int)",
-            "own['n'] += 1; count = own['n']\n"
-            "if run.step_number // 5 != own['last']: own['last'] = run.step_number // 5; results.append(count)",
-        ),
-        (
-            "own = {'n': 0, 'last': 0}",
-            "own[min('n')] += 1; count = own['n']\n"
-            "if run.step_number // 5 != own['last']: own['last'] = run.step_number // 5; results.append(count)",
-        ),
-    ],
-    ids=["hidden", "without a first value", "beside a computed key"],
-)
-def test_what_a_guard_allows_once_happens_once_and_its_count_stays_right(before, top, with_batches_taken_over):
-    fifth, tenth = with_batches_taken_over(before, top=top + "\nscale = count")
-
-    assert tenth - fifth == 5
-
-
-def test_a_sum_that_a_guard_resets_advances_once_in_a_step(with_batches_taken_over):
-    top = "if run.step_number // 5 != last: last = run.step_number // 5; total = 0\ntotal += 1; scale = total"
-
-    assert with_batches_taken_over("last = total = 0", "results.append(total)", top=top) == [
-        1,
-        2,
-        3,
-        4,
-        1,
-        2,
-        3,
-        4,
-        5,
-        1,
-        2,
-        3,
-    ]
-
-
-def test_the_lines_after_a_step_find_the_entry_of_its_last_batch(with_batches_taken_over):
-    top = "task = int(_[0]) % 7; tasks.setdefault(task, []).append(1)"
-
-    assert (
-        with_batches_taken_over("tasks = {}", "results.append(tasks[task][-1])", top=top, after="use(tasks)")
-        == [1] * STEPS
-    )
-
-
-def test_a_hidden_guard_of_each_step_holds_when_a_replica_goes_missing(run_as_launched, monkeypatch):
-    end_batch = Remembered.end_batch
-    monkeypatch.setattr(Remembered, "end_batch", lambda self, _: end_batch(self, 1))
-    before = CALLBACK.format("if x != self.n: self.n = x; optimizer.param_groups[0]['calls'] += 1")
-    # The first batch of each early step does nothing, as if there were none.
-    top = "if run.step_number > 4 or has_begun: fire(run.step_number)\nhas_begun = True"
-    text = lines(
-        before + "has_begun, optimizer.param_groups[0]['calls'] = False, 0",
-        "has_begun = False",
-        top=top,
-        header="_ in run.batches(range(50), 2, accumulate=2)",
-    )
-
-    assert run_as_launched(TOP + text)["optimizer"].param_groups[0]["calls"] == STEPS
-
-
-def test_a_take_back_keeps_no_activation_alive(run_as_launched):
-    before = "import weakref\nkept = {'last': torch.ones(1)}\nkeep = lambda x: kept.update(last=x)"
-    top = "last = weakref.ref(kept['last']); keep(torch.ones(99_999) * run.step_number); scale = kept['last'][0]"
-
-    results = run_as_launched(TOP + lines(before, "if step > 1: results.append(last())", top=top))["results"]
-
-    assert results == [None] * (STEPS - 1)
 
 
 def test_a_generator_without_a_seed_keeps_its_own_numbers(result_of):

@@ -1,4 +1,4 @@
-"""Tells from a script's source which of its numbers and flags seem to be about one process, and not about the run."""
+"""Tells from a script's source what it does with a name, also in the functions that ``round_walk`` does not enter."""
 
 from __future__ import annotations
 
@@ -28,6 +28,8 @@ class NameRole(Enum):
     """It lets some call happen once, as in ``if n == 0:``."""
     GUARD = auto()
     """It is assigned under a test of its own, as in ``if step != last:``, and is no count that begins again."""
+    FILLED = auto()
+    """A function other than ``__init__`` changes its entries."""
     CALLS_METHOD = auto()
     """It decides on a call of its own object, which may assign any attribute."""
 
@@ -72,6 +74,10 @@ def _roles_in(file: str) -> dict[str, set[NameRole | str]]:
 
 
 def _roles_by(line: ast.AST, handlers: set[str]) -> Iterator[tuple[ast.AST, Collection[NameRole | str]]]:
+    if isinstance(line, ast.Lambda) or (isinstance(line, ast.FunctionDef) and line.name != "__init__"):
+        own = {each.id for each in ast.walk(line) if isinstance(each, ast.Name) and _is_assigned(each)}
+        filled = filter(None, map(_filled_by, ast.walk(line)))
+        yield from ((each, [NameRole.FILLED]) for each in filled if getattr(each, "id", "") not in own)
     match line:
         case ast.Assign(targets, ast.Call(function)) if name_of(function) in CLOCKS:
             yield from ((each, {NameRole.OF_PROCESS}) for each in targets)
@@ -96,6 +102,23 @@ def _roles_by_test(test: ast.expr, block: Sequence[ast.AST]) -> Iterator[tuple[a
             is_later = isinstance(part, ast.Compare) and isinstance(part.ops[0], ast.Gt | ast.GtE)
             is_first = sets_up and not is_later and name_of(each) not in counts
             yield each, [NameRole.ONCE, NameRole.OF_PROCESS] if is_first else [NameRole.ONCE]
+
+
+def _filled_by(node: ast.AST) -> ast.expr | None:
+    match node:
+        case ast.Subscript(whole, _, ast.Store()):
+            pass
+        case ast.Call(ast.Attribute(whole, name)) if name == "put" or (name.endswith("_") and name[0] != "_"):
+            pass
+        case ast.Call(ast.Attribute(_, "at"), [whole, *_]):
+            pass
+        case _:
+            return None
+    while isinstance(whole, ast.Subscript) or (
+        isinstance(whole, ast.Attribute) and whole.attr == "data" and name_of(whole.value) != "self"
+    ):
+        whole = whole.value
+    return whole
 
 
 def _is_assigned(node: ast.AST) -> bool:
