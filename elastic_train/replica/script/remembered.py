@@ -167,8 +167,8 @@ class Remembered:
                 file.flush()
         has_made_no_step, self.has_made_no_step = self.has_made_no_step, False
         undo, self._undo = self._undo if has_made_no_step else Undo(), Undo()
-        self.unseen.end_batch()
-        self._careful_undo.end_batch(self._with_unseen(), takes_back=has_made_no_step and passes == 1)
+        self.unseen.end_batch(takes_back=(takes_back := has_made_no_step and passes == 1))
+        self._careful_undo.end_batch(self._with_unseen(), takes_back=takes_back)
         if passes == 1:
             undo.apply()
         changed = undo.changed() if passes > 1 else set()

@@ -120,9 +120,10 @@ class UnseenChanges:
         if self._batches == 1:
             self._of_data = {(path, name) for path, names in self._namespaces.changed() for name in names}
 
-    def end_batch(self) -> None:
+    def end_batch(self, *, takes_back: bool) -> None:
+        """``takes_back``: whether the batch is to be undone, for which all its changes must be known."""
         # Each export of the state searches too. These are for what is taken back, and to end a run early.
-        if (began := runtime.monotonic()) >= self._next_at or self._batches.bit_count() == 1:
+        if (began := runtime.monotonic()) >= self._next_at or takes_back or self._batches.bit_count() == 1:
             self.search()
             self._next_at = began + _TIME_PER_SEARCH * (runtime.monotonic() - began)
 
@@ -186,6 +187,8 @@ class UnseenChanges:
             values, scope = self._namespaces.contents(path) or ({}, Variable)
             self._found[key] = variable = scope(name)
             # A count must not go back without what its object has done at that count.
+            kinds = (each for each in class_of(variable.owner).__mro__ if is_of_script(each))
+            values = {**{at: each for kind in kinds for at, each in vars(kind).items() if is_plain_name(at)}, **values}
             numbers = [each for each, value in values.items() if type(value) in (bool, int, float)]
             beside = numbers if variable.owner is not None else []
             others = [each for each in map(scope, beside) if each.key not in self._seen]
