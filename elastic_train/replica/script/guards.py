@@ -11,6 +11,7 @@ from torch import nn
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.replica.script.lost_copies import LostCopies
 from elastic_train.replica.script.matrices import Matrices
+from elastic_train.replica.script.name_roles import names_of_one_process
 from elastic_train.replica.script.once_a_step import OnceAStep
 from elastic_train.replica.script.other_optimizers import OtherOptimizers
 from elastic_train.replica.script.remembered import Remembered, find_remembered
@@ -93,7 +94,9 @@ class Guards:
         memory = {memory_of(each) for each in (*self._trained(), *self._carried()) if is_plain_float(each)}
         hooks = _hooks_of(self._model, optimizers)
         # A `state_dict` lacks a module's plain attributes. This name is found first, whichever others it has.
-        objects = reached_from(script_variables() | hooks | {"<model>": self._model}, self._data)
+        variables, passing = script_variables() | hooks | {"<model>": self._model}, names_of_one_process()
+        objects = reached_from({name: each for name, each in variables.items() if name not in passing}, self._data)
+        objects += reached_from(variables, [*self._data, *(each.value for each in objects)])
         return find_remembered(
             evaluate,
             joined_at,

@@ -30,6 +30,8 @@ class NameRole(Enum):
     """It is assigned under a test of its own, as in ``if step != last:``, and is no count that begins again."""
     FILLED = auto()
     """A function other than ``__init__`` changes its entries."""
+    INDEXED = auto()
+    """Some line assigns to a part of it."""
     CALLS_METHOD = auto()
     """It decides on a call of its own object, which may assign any attribute."""
 
@@ -50,6 +52,19 @@ def roles_of(variable: Variable) -> set[NameRole | str]:
     return {
         role for each in files if not is_installed(each) for name in names for role in _roles_in(each).get(name, ())
     }
+
+
+def names_of_one_process() -> set[str]:
+    """Return those that a training loop or only the first replica assigns. In a later stage a restarted one differs."""
+    names: set[str] = set()
+    for file in {each.f_code.co_filename for each in script_frames() if not is_installed(each.f_code.co_filename)}:
+        for node in (each for each in ast.walk(tree_of(file)) if isinstance(each, ast.For | ast.While | ast.If)):
+            used = set(map(name_of, ast.walk(node.test if isinstance(node, ast.If) else node)))
+            # A loop over stages has a `with`, around the training loop.
+            is_of_stages = any(isinstance(each, ast.With) and _has_loop(each) for each in ast.walk(node))
+            if used & {"is_first", "backward", "batches"} and not is_of_stages:
+                names.update(each.id for each in ast.walk(node) if isinstance(each, ast.Name) and _is_assigned(each))
+    return names
 
 
 @lru_cache(64)
@@ -78,6 +93,11 @@ def _roles_by(line: ast.AST, handlers: set[str]) -> Iterator[tuple[ast.AST, Coll
         own = {each.id for each in ast.walk(line) if isinstance(each, ast.Name) and _is_assigned(each)}
         filled = filter(None, map(_filled_by, ast.walk(line)))
         yield from ((each, [NameRole.FILLED]) for each in filled if getattr(each, "id", "") not in own)
+    is_indexing = isinstance(line, ast.Subscript) or name_of(getattr(line, "func", line)).startswith(
+        ("index_", "scatter")
+    )
+    if is_indexing and (whole := _filled_by(line)):
+        yield whole, [NameRole.INDEXED]
     match line:
         case ast.Assign(targets, ast.Call(function)) if name_of(function) in CLOCKS:
             yield from ((each, {NameRole.OF_PROCESS}) for each in targets)
@@ -119,6 +139,12 @@ def _filled_by(node: ast.AST) -> ast.expr | None:
     ):
         whole = whole.value
     return whole
+
+
+def _has_loop(node: ast.AST) -> bool:
+    return any(
+        isinstance(each, ast.For | ast.While) and "batches" in map(name_of, ast.walk(each)) for each in ast.walk(node)
+    )
 
 
 def _is_assigned(node: ast.AST) -> bool:

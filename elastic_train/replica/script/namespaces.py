@@ -63,6 +63,8 @@ class Namespaces:
         """
         self._variables, self._carried = Variables(), carried
         self._objects: dict[str, Callable[[], Any]] = {}
+        self.containers: dict[str, Any] = {}
+        """The lists and dicts among the objects, by path."""
         self._paths: dict[int, str] = {}
         self._contents: dict[str, Callable[[], _Contents]] = {}
         files, objects = {}, list(objects)
@@ -72,8 +74,10 @@ class Namespaces:
                 if frame.f_locals is not frame.f_globals:
                     self._contents[f"call {depth}"] = partial(self._of_call, frame)
         for path, value in _with_inner_modules(objects):
-            is_value = is_container(value) or is_generator(value) or issubclass(type(value), Numbers | bytes)
-            if not is_value and self._add(path, value):
+            is_value = is_generator(value) or issubclass(type(value), Numbers | bytes)
+            if is_container(value):
+                self.containers[path] = value
+            elif not is_value and self._add(path, value):
                 own = _own_file(value)
                 files = {own.get("__name__"): own, **files} if own else files
                 if _is_watched(value, used, carried):

@@ -13,6 +13,7 @@ import os
 from collections import deque
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import cache
 from itertools import islice
 from typing import Any
 
@@ -50,8 +51,8 @@ from elastic_train.replica.script.variables import OWN_TRAINER, is_installed, sc
 _PLAIN = (*SCALARS, np.ndarray, torch.Tensor)
 _LOOKED_AT = 16
 """The entries of a container that tell whether it is plain."""
-_MOST_UNCOUNTED = 1 << 22
-"""A larger sum without a count is likely to be a bank of features, which is too large to copy for each batch."""
+_MOST_OF_BANK = 1 << 22
+"""The numbers of a tensor of which each batch changes a few rows, beyond which it is too large to copy each time."""
 _SEED = " (seed)"
 _NO_OBJECTS = ScriptObjects([], {})
 
@@ -84,7 +85,7 @@ class Remembered:
         self._other_sums = [each for each in sums if each not in self._plain_sums]
         """A guard decides on each, or may be among its entries."""
         self.unseen = UnseenChanges(objects, loop, choice.verdicts(), carried)
-        self._is_counted = {each: choice.is_counted(each) for each in sums}
+        self._known_sums, self._roles_of = set(sums), cache(roles_of)
         self._rules = UndoRules(self.unseen.name_of, self._treatment)
         self._careful_undo = CarefulUndo(self._rules)
         self._guards = choice.guards()
@@ -185,10 +186,10 @@ class Remembered:
 
     def _treatment(self, variable: Variable, tensor: Any) -> Treatment:
         """A sum must go back with its count however large it is, or their mean would be wrong."""
-        if variable not in self._is_counted:
-            return Treatment.COPY if self.unseen.is_counted(variable, tensor) else Treatment.NONE
-        is_bank = not self._is_counted[variable] and math.prod(getattr(tensor, "shape", ())) > _MOST_UNCOUNTED
-        return Treatment.KEEP if is_bank else Treatment.COPY
+        if not (variable in self._known_sums or self.unseen.is_counted(variable, tensor)):
+            return Treatment.NONE
+        is_huge = variable.read() is tensor and math.prod(getattr(tensor, "shape", ())) > _MOST_OF_BANK
+        return Treatment.KEEP if is_huge and NameRole.INDEXED in self._roles_of(variable) else Treatment.COPY
 
     def _with_unseen(self) -> list[Variable]:
         return [*self._other_sums, *self.unseen.taken_back.values()]
@@ -271,6 +272,12 @@ class _Choice:
                     "`if run.step_number > 100:`"
                 )
         for variable, what in self.needed.items():
+            if _trains(what) and self._is_reset_factor(variable):
+                yield (
+                    f"the script changes `{variable.path}` for {what} in each batch ({self.line(variable)}), and "
+                    "resets it in some. A replica that takes a batch over could not repeat that: change it under "
+                    "`if run.step(loss):`, or compute it from run.step_number"
+                )
             if variable in self._loop.enumerated:
                 yield (
                     f"the script counts its batches in `{variable.path}` for {what}, and that count begins anew with "
@@ -331,11 +338,6 @@ class _Choice:
         """Unlike what a flag lets happen only once in a step."""
         changes = (change for each in self._deciding_on(variable) for change in self._loop.changes[each])
         return self._adds_up(variable) and not any(Origin.STEPPED in each.data for each in changes)
-
-    def is_counted(self, variable: Variable) -> bool:
-        """Return whether another sum divides or indexes it, or is in its object."""
-        beside = (each for each in self._changes if each.owner is variable.owner is not None and self._adds_up(each))
-        return bool({*self._sums_with(variable), *beside} - {variable})
 
     def is_guarded(self, variable: Variable) -> bool:
         """As by ``if not done:``."""
@@ -489,6 +491,18 @@ class _Choice:
     def _sets_up(self, variable: Variable) -> bool:
         """Return whether a restarted script that had it would not make something, or not configure the model."""
         return any(map(_is_unset, self._companions(variable))) or variable in _variables_in(self._loop.configuring)
+
+    def _is_reset_factor(self, variable: Variable) -> bool:
+        """Unlike for a count, its value after a reset does not tell what the reset has made of it."""
+        changes = [each for each in self._changes.get(variable, ()) if Origin.STEPPED not in each.conditions]
+        is_of_batch = any({Origin.MEASURE, Origin.INPUT} & each.data for each in changes)
+        grows = any(each.is_arithmetic and variable in each.data and not each.conditions for each in changes)
+        is_reset = any(
+            variable not in each.data
+            and any(map(self._is_guard, _variables_in(each.conditions) & self._loop.changes.keys()))
+            for each in changes
+        )
+        return type(variable.read()) is float and grows and is_reset and not is_of_batch
 
     def _is_total(self, variable: Variable) -> bool:
         """Return whether it is a sum that only the first replica keeps, over the whole run."""

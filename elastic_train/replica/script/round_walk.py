@@ -132,7 +132,6 @@ class _Walk(StatementWalk):
         self._run(lines_around(self._frame, self._loop)[1])
         loop.read_after |= self._round.read_first
         loop.written |= self._round.written
-        loop.together += self._round.together
 
     def round(self, loops: Sequence[ast.stmt], evaluate: Callable[[], object] | None) -> Round:
         if isinstance(loop := self._loop, ast.For):

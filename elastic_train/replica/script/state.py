@@ -197,7 +197,7 @@ class ScriptState:
         first_names, keys = content.pop(_ENTRIES, None) or (list(content), list(self._entries))
         if differing := sorted(set(first_names) ^ set(self._first_names)):
             raise StateMismatch(f"only one of this script and the run so far has {' and '.join(differing)}")
-        decoder = ValueDecoder(stored, self._shared(), self._device, self._remembered.unseen.named)
+        decoder = ValueDecoder(stored, self._shared(), self._device, self._remembered.unseen.names)
 
         def load(name: str, own: Any) -> Any:
             # Release 0.4 stored an object as its bare state.
@@ -205,6 +205,9 @@ class ScriptState:
                 decoder.load_object(content[name], own, name)
                 return own
             return decoder.load(content[name], own, name)
+
+        def load_variable(name: str, own: Any) -> Any:
+            return decoder.load_variable(content[name], own, name)
 
         present = self._entries | dict(self._stand_ins)
         loaded = {key: load(_entry_name(key), present.get(key, MISSING)) for key in keys}
@@ -217,9 +220,9 @@ class ScriptState:
             if name.startswith(_COPY) and name not in without:
                 self._load_copy(name.removeprefix(_COPY), partial(load, name))
             elif name.startswith(_REMEMBERED):
-                self._remembered.load(name.removeprefix(_REMEMBERED), partial(load, name))
+                self._remembered.load(name.removeprefix(_REMEMBERED), partial(load_variable, name))
             elif name.startswith(_UNSEEN):
-                self._remembered.unseen.load(name.removeprefix(_UNSEEN), partial(load, name))
+                self._remembered.unseen.load(name.removeprefix(_UNSEEN), partial(load_variable, name))
 
     def _load_copy(self, variable: str, load: Callable[[Any], Any]) -> None:
         note = read_monitor.current().note
@@ -238,13 +241,11 @@ class ScriptState:
         return entries | dict(self._objects)
 
     def _encode(self, copies: Iterable[str] | None = None) -> tuple[dict[str, Any], ValueEncoder]:
-        encoder = ValueEncoder(self._beginning, self._shared(), self._remembered.unseen.name_of)
+        encoder = ValueEncoder(self._beginning, self._shared(), self._remembered.unseen.names)
         content = {name: encoder.encode(value, name) for name, value in self._named().items()}
         keys = [key for key in self._entries if isinstance(key, str | int)]
         if len(keys) < len(self._entries):
             encoder.problems.append("a key of the state is no string: give each entry a name")
-        content |= self._encode_variables(encoder, _REMEMBERED, self._remembered.values())
-        content |= self._encode_variables(encoder, _UNSEEN, self._remembered.unseen.values())
         problems = len(encoder.problems)
         if self._copies is not None:
             objects = self._copies.objects
@@ -252,17 +253,19 @@ class ScriptState:
                 content[_COPY + name] = encoder.encode(objects[name], _COPY + name)
         # The script has not asked for a copy to be carried, so what else that holds must not end the run.
         del encoder.problems[problems:]
+        # They come last, since a variable can be bound to what it shares with a copy, but not the reverse.
+        content |= self._encode_variables(encoder, _REMEMBERED, self._remembered.values())
+        content |= self._encode_variables(encoder, _UNSEEN, self._remembered.unseen.values())
         return {**content, _ENTRIES: [self._first_names, keys]}, encoder
 
     def _encode_variables(self, encoder: ValueEncoder, prefix: str, values: Mapping[str, Any]) -> dict[str, Any]:
         """Each travels whole or not at all, and is a problem only if the run cannot do without it."""
-        content, encoder.takes_histories = {}, True
+        content = {}
         for path, value in values.items():
-            if (encoded := encoder.encode_whole(value, prefix + path)) is not MISSING:
+            if (encoded := encoder.encode_variable(value, prefix + path)) is not MISSING:
                 content[prefix + path] = encoded
             elif why := self._remembered.why_not_carried(path, encoder.problem_kind):
                 encoder.problems.append(why)
-        encoder.takes_histories = False
         return content
 
     def _sized_as_first(self, values: list[int]) -> list[int]:

@@ -21,7 +21,7 @@ from functools import lru_cache
 from itertools import filterfalse, islice
 from pathlib import PosixPath
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -84,18 +84,19 @@ class FirstValues:
         return first is not None and (first[0]() is tensor or first[1] == _address(tensor))
 
 
+class ObjectNames(NamedTuple):
+    """Of the objects and containers that each process makes before the loop, to which a variable may refer."""
+
+    name_of: Callable[[Any], str] = lambda _: ""
+    named: Callable[[str], Any] = lambda _: MISSING
+
+
 class ValueEncoder:
     """Encodes the values of one state."""
 
-    def __init__(
-        self, beginning: FirstValues, shared: Mapping[str, Any], name_of: Callable[[Any], str] = lambda _: ""
-    ) -> None:
-        """
-        Args:
-            shared: the tensors and optimizers that the run carries itself. Only their names are encoded.
-            name_of: returns that of an object that each process makes before the loop, to which a history may refer.
-        """
-        self._name_of = name_of
+    def __init__(self, beginning: FirstValues, shared: Mapping[str, Any], names: ObjectNames | None = None) -> None:
+        """``shared`` are the tensors and optimizers that the run carries itself. Only their names are encoded."""
+        self._names = names or ObjectNames()
         self.tensors: dict[str, torch.Tensor] = {}
         self.arrays: dict[str, np.ndarray] = {}
         """Those of the ``tensors`` that are the bytes of an array, as they are."""
@@ -107,9 +108,12 @@ class ValueEncoder:
         self._seen: dict[object, tuple[str, Any]] = {}
         """The first path of each value. The value is kept, so that no other gets its address."""
         self._is_in_object = False
-        self.takes_histories = False
-        """Whether new records are carried, and small tensors are stacked or go into the JSON. One for each step
-        would outlast a joiner's timeouts."""
+        self._variable: Any = MISSING
+        """The value that ``encode_variable`` is in."""
+
+    @property
+    def _is_in_variable(self) -> bool:
+        return self._variable is not MISSING
 
     def encode(self, value: Any, path: str) -> Any:
         if type(value) in _PLAIN:
@@ -126,6 +130,8 @@ class ValueEncoder:
         # Also a `state_dict` that raises, or a list that contains itself, must not cost the run its weights.
         try:
             encoded = self._encode_new(value, path)
+            if self._is_in_variable and _is_filled(value) and (name := self._names.name_of(value)):
+                encoded = ["into", name, encoded]
         except Exception as error:
             reason = str(error) if isinstance(error, _NotCarried) else f"which cannot be read ({error!r}): mend that"
             self.problem_kind = type(value).__name__
@@ -136,10 +142,15 @@ class ValueEncoder:
             self._seen[identity] = path, value
         return encoded
 
-    def encode_whole(self, value: Any, path: str) -> Any:
-        """Return MISSING if a part cannot be carried. No later value then refers to another part of it."""
+    def encode_variable(self, value: Any, path: str) -> Any:
+        """Return MISSING if a part cannot be carried. No later value then refers to another part of it.
+
+        It may have new records. Its small tensors are stacked or go into the JSON, since one for each step of a history
+        would outlast a joiner's timeouts.
+        """
         problems, seen, tensors = len(self.problems), len(self._seen), len(self.tensors)
-        encoded = self.encode(value, path)
+        self._variable = value
+        encoded, self._variable = self.encode(value, path), MISSING
         if len(self.problems) == problems:
             return encoded
         del self.problems[problems:]
@@ -152,8 +163,8 @@ class ValueEncoder:
         kind = type(value).__name__
         if isinstance(value, torch.Tensor | np.ndarray | np.generic):
             return self._encode_numbers(value, path)
-        if self.takes_histories and path not in self._beginning.types:
-            if name := self._name_of(value):
+        if self._is_in_variable and path not in self._beginning.types:
+            if not _is_filled(value) and (name := self._names.name_of(value)):
                 return ["named", name]
             if is_record(value):
                 return ["record", _class_name(type(value)), *self._pairs(_attributes(value), path)]
@@ -170,10 +181,12 @@ class ValueEncoder:
         if isinstance(value, dict):
             if isinstance(value, defaultdict) and value.default_factory in _FACTORIES.values():
                 return ["defaultdict", cast(type, value.default_factory).__name__, *self._pairs(value, path)]
-            factory = value.default_factory if type(value) is defaultdict and self.takes_histories else None
+            factory = value.default_factory if type(value) is defaultdict and self._is_in_variable else None
             if isinstance(factory, type) and _is_record_class(factory):
                 return ["defaultdict", _class_name(factory), *self._pairs(value, path)]
-            if type(value) not in (dict, OrderedDict, Counter):
+            # The receiver has its own, whose factory may be a lambda.
+            has_own = factory is not None and (value is self._variable or bool(self._names.name_of(value)))
+            if type(value) not in (dict, OrderedDict, Counter) and not has_own:
                 self._require_own(value, path)
             return [kind if type(value) in (OrderedDict, Counter) else "dict", *self._pairs(value, path)]
         if isinstance(value, SimpleNamespace) or (dataclasses.is_dataclass(value) and not isinstance(value, type)):
@@ -186,7 +199,7 @@ class ValueEncoder:
             return ["namedtuple", _tuple_name(type(value)), *self._entries(value, path)]
         if type(value) is timedelta:
             return [kind, value.days, value.seconds, value.microseconds]
-        if self.takes_histories and _can_be_stacked(value):
+        if self._is_in_variable and _can_be_stacked(value):
             return ["stacked", value[0].is_cpu, self._encode_numbers(_stacked_on_host(value), path)]
         if type(value) is deque:
             return [kind, value.maxlen, *self._entries(value, path)]
@@ -218,7 +231,7 @@ class ValueEncoder:
 
     def _store(self, tensor: torch.Tensor, path: str) -> str:
         """Return where it is: its path, or its bytes."""
-        if self.takes_histories and type(tensor) is torch.Tensor and 0 < tensor.nbytes <= _MOST_INLINE_BYTES:
+        if self._is_in_variable and type(tensor) is torch.Tensor and 0 < tensor.nbytes <= _MOST_INLINE_BYTES:
             return _INLINE + flat_copy(tensor).view(torch.uint8).numpy().tobytes().hex()
         self.tensors[path] = tensor
         return path
@@ -259,21 +272,26 @@ class ValueDecoder:
         stored: Callable[[str], torch.Tensor],
         shared: Mapping[str, Any],
         device: torch.device,
-        named: Callable[[str], Any] = lambda _: MISSING,
+        names: ObjectNames | None = None,
     ) -> None:
-        """
-        Args:
-            stored: returns the tensor of a path. One that was on an accelerator is made anew on ``device``.
-            named: the reverse of the encoder's ``name_of``.
-        """
-        self._of_path, self._named = stored, named
+        """``stored`` returns the tensor of a path. One that was on an accelerator is made anew on ``device``."""
+        self._of_path, self._names = stored, names or ObjectNames()
         self._shared = shared
         self._device = device
         self._loaded: dict[str, Any] = {}
         self._shared_identities = set(map(_identity, shared.values()))
         self._taken: dict[object, Any] = dict.fromkeys(self._shared_identities)
         """What no further entry may be loaded into."""
-        self._is_in_object = False
+        self._is_in_object = self._is_in_variable = False
+        self._target: Any = MISSING
+        """The container that the sender has named."""
+
+    def load_variable(self, encoded: Any, own: Any, path: str) -> Any:
+        """It fills a container from before the loop only if the sender has that one. Any other may be a constant."""
+        self._is_in_variable = True
+        value = self.load(encoded, own, path)
+        self._is_in_variable = False
+        return value
 
     def load(self, encoded: Any, own: Any, path: str) -> Any:
         """Return the value: ``own`` itself, wherever that can hold it. MISSING if it can be neither filled nor made."""
@@ -317,12 +335,15 @@ class ValueDecoder:
         if kind == "timedelta":
             return timedelta(*arguments)
         if kind == "stacked":
+            own = own if type(own) is list and self._may_fill(own) and self._take(own) else []
             tensors = self.load(arguments[1], MISSING, path).to("cpu" if arguments[0] else self._device).unbind()
-            own = own if type(own) is list and self._take(own) else []
             own[:] = tensors
             return own
         if kind == "named":
-            return self._named(arguments[0])
+            return self._names.named(arguments[0])
+        if kind == "into":
+            self._target = own if (named := self._names.named(arguments[0])) is MISSING else named
+            return self.load(arguments[1], self._target, path)
         if kind == "record":
             return _new_record(arguments[0], self._load_pairs(arguments[1:], {}, path))
         if kind == "attributes":
@@ -338,15 +359,16 @@ class ValueDecoder:
         return (self._load_mapping if kind in _MAPPINGS else self._load_sequence)(kind, arguments, own, path)
 
     def _load_mapping(self, kind: str, arguments: list[Any], own: Any, path: str) -> Any:
+        may_fill = self._may_fill(own)
         new: Any = _MAPPINGS[kind]()
         if kind == "defaultdict":
             new.default_factory = _FACTORIES.get(factory := arguments.pop(0)) or _record_class(factory)
         loaded = self._load_pairs(arguments, own if isinstance(own, dict) else {}, path)
         is_subclass = isinstance(own, dict) and kind == "dict" and type(own) not in (dict, OrderedDict, Counter)
-        if is_subclass and self._is_in_object:
+        if is_subclass and not may_fill:
             new = copy.copy(own)
         fits = is_subclass or type(own) is type(new)
-        target = own if fits and not self._is_in_object and self._take(own) else new
+        target = own if fits and may_fill and self._take(own) else new
         target.clear()
         for key, value in loaded.items():
             target[key] = value
@@ -362,6 +384,7 @@ class ValueDecoder:
         return loaded
 
     def _load_sequence(self, kind: str, arguments: list[Any], own: Any, path: str) -> Any:
+        may_fill = self._may_fill(own)
         option = arguments.pop(0) if kind in ("deque", "namedtuple") else None
         present = dict(enumerate(own)) if isinstance(own, list | tuple | deque) else {}
         loaded = (self.load(each, present.get(at, MISSING), f"{path}[{at}]") for at, each in enumerate(arguments))
@@ -373,7 +396,7 @@ class ValueDecoder:
             return _IMMUTABLE[kind](values)
         new = deque(values, option) if kind == "deque" else _FILLED[kind](values)
         fits = type(own) is type(new) and getattr(own, "maxlen", None) == option
-        if not (fits and not self._is_in_object and self._take(own)):
+        if not (fits and may_fill and self._take(own)):
             return new
         own.clear()
         own.update(new) if kind == "set" else own.extend(new)
@@ -421,6 +444,11 @@ class ValueDecoder:
         if place.startswith(_INLINE):
             return torch.frombuffer(bytearray.fromhex(place.removeprefix(_INLINE)), dtype=torch.uint8)
         return self._of_path(place)
+
+    def _may_fill(self, own: Any) -> bool:
+        """Ask it before the entries are loaded."""
+        is_another = self._is_in_variable and own is not self._target and bool(self._names.name_of(own))
+        return not (self._is_in_object or is_another)
 
     def _take(self, own: Any) -> bool:
         """Return whether no other entry has been loaded into it."""
@@ -501,6 +529,10 @@ def _new_generator(device: torch.device, library: str, variant: str) -> Any:
     if library == "torch":
         return torch.Generator("cpu" if variant == "cpu" else device)
     return np.random.RandomState() if library == "legacy" else runtime.Random()
+
+
+def _is_filled(value: Any) -> bool:
+    return issubclass(type(value), dict | list | deque)
 
 
 def _can_be_stacked(value: Any) -> bool:

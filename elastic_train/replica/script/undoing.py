@@ -13,6 +13,7 @@ import numpy as np
 import torch
 
 from elastic_train.replica.script.marks import ends_of
+from elastic_train.replica.script.name_roles import roles_of
 from elastic_train.replica.script.scopes import Variable
 from elastic_train.replica.script.state_encoding import (
     MISSING,
@@ -152,6 +153,7 @@ class CarefulUndo:
         self._usual: set[Hashable] = set()
         self._has_kept_batch = self._has_new_variables = False
         self._last_increments: dict[Hashable, float] = {}
+        """Of all numbers that the last batch without a guard has changed before its step."""
         self._increments: dict[Hashable, float] = {}
         """What each batch adds to a count before its step."""
         self._beginnings: dict[Hashable, Callable[[], None]] = {}
@@ -171,8 +173,9 @@ class CarefulUndo:
             if is_alike and not self._of_guards.changed():
                 self._undo.apply()
         elif not self._of_guards.changed():
-            increments = {key: new - old for key, (old, new, _) in self._undo.numbers().items() if type(new) is int}
-            self._increments = dict(increments.items() & self._last_increments.items())
+            increments = {key: new - old for key, (old, new, _) in self._undo.numbers().items()}
+            same = increments.items() & self._last_increments.items()
+            self._increments = {key: each for key, each in same if type(each) is int}
             self._last_increments = increments
 
     def end_batch(self, variables: Collection[Variable], *, takes_back: bool) -> None:
@@ -191,12 +194,16 @@ class CarefulUndo:
 
     def _before_increments(self) -> dict[Hashable, Callable[[], None]]:
         """Return the ``_beginnings`` that leave what a guard has done, and take back what each batch does."""
-        guards = self._of_guards.changed()
-        numbers = {key: each for key, each in self._undo.numbers().items() if key in self._usual and key not in guards}
-        counts = {key: each.new - self._increments[key] for key, each in numbers.items() if key in self._increments}
+        numbers = {key: each for key, each in self._undo.numbers().items() if key in self._last_increments}
+        values = {key: each.new - self._increments[key] for key, each in numbers.items() if key in self._increments}
         # What a reset has made of any other number is not known.
-        is_reset = any(value != numbers[key].old for key, value in counts.items())
-        values = counts if is_reset else {key: each.old for key, each in numbers.items()}
+        if all(value == numbers[key].old for key, value in values.items()):
+            assigned = {
+                name for each in self._of_guards.changed() if isinstance(each, Variable) for name in roles_of(each)
+            }
+            values |= {
+                key: each.old for key, each in numbers.items() if isinstance(key, Variable) and key.name not in assigned
+            }
         return {key: partial(numbers[key].write, value) for key, value in values.items()}
 
 

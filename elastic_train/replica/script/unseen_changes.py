@@ -9,7 +9,6 @@ from __future__ import annotations
 import io
 import math
 import weakref
-from collections import defaultdict
 from collections.abc import Callable, Container, Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
@@ -21,12 +20,13 @@ from torch import nn
 
 from elastic_train import runtime
 from elastic_train.config import ConfigError
+from elastic_train.data import read_monitor
 from elastic_train.replica.script.dependence import Round
 from elastic_train.replica.script.marks import ends_of, is_table
 from elastic_train.replica.script.name_roles import NameRole, roles_of
 from elastic_train.replica.script.namespaces import Namespaces, is_plain_name, members_of
 from elastic_train.replica.script.scopes import Variable, Variables
-from elastic_train.replica.script.state_encoding import MISSING, SCALARS, is_generator, is_record
+from elastic_train.replica.script.state_encoding import MISSING, SCALARS, ObjectNames, is_generator, is_record
 from elastic_train.replica.script.variables import (
     Found,
     attributes_of,
@@ -94,6 +94,10 @@ class UnseenChanges:
         self._kept = {each.key for each in loop.read_first | loop.read_after}
         """Those whose values outlast a round."""
         self._namespaces = Namespaces(objects.found, self._uses_of_objects, carried, self._may_be_filled)
+        containers = {
+            id(each): path for path, each in self._namespaces.containers.items() if not issubclass(type(each), tuple)
+        }
+        self.names = ObjectNames(lambda value: containers.get(id(value)) or self.name_of(value), self._named)
         self._first_tensors = weakref.WeakValueDictionary({id(each): each for _, each in self.tensors()})
         self._found_tensors: Mapping[int, Any] = {}
         """At the last search. One that is still there in a later batch is no activation."""
@@ -118,7 +122,9 @@ class UnseenChanges:
     def begin_batch(self) -> None:
         self._batches += 1
         if self._batches == 1:
-            self._of_data = {(path, name) for path, names in self._namespaces.changed() for name in names}
+            changed = ((path, name) for path, names in self._namespaces.changed() for name in names)
+            # A resume has loaded the others.
+            self._of_data = {each for each in changed if self._key_of(*each) not in self._found}
 
     def end_batch(self, *, takes_back: bool) -> None:
         """``takes_back``: whether the batch is to be undone, for which all its changes must be known."""
@@ -149,12 +155,7 @@ class UnseenChanges:
     def values(self) -> dict[str, Any]:
         """Return what a peer or a checkpoint must get."""
         values = {key: each.read() for key, each in self._found.items()}
-        # Its factory may be a lambda, and the receiver fills its own.
-        return {
-            key: dict(each) if type(each) is defaultdict else each
-            for key, each in values.items()
-            if key in self._needs or self._can_travel(each)
-        }
+        return {key: each for key, each in values.items() if key in self._needs or self._can_travel(each)}
 
     def need(self, key: str) -> str:
         """Return the variable and its use, if the run cannot do without."""
@@ -164,8 +165,12 @@ class UnseenChanges:
         """As ``Remembered.load``."""
         path, _, name = key.partition(_SEEDED)[0].rpartition(_IN)
         contents = self._namespaces.contents(path)
+        if contents is None:
+            read_monitor.current().note(
+                f"warning: the run has carried `{name}` of `{path}`, which is not there before the loop"
+            )
         # A checkpoint must not choose what the script calls.
-        if contents and is_plain_name(name) and key == self._key_of(path, name) and not _is_code(contents[0].get(name)):
+        elif is_plain_name(name) and key == self._key_of(path, name) and not _is_code(contents[0].get(name)):
             variable = self._found[self._add(path, name)]
             if variable.write and (value := load(variable.read())) is not MISSING:
                 variable.write(value)
@@ -174,8 +179,9 @@ class UnseenChanges:
         """Return that of an object which each process has made before the loop; empty for any other value."""
         return "" if _is_code(value) or is_table(value) else self._namespaces.path_of(value)
 
-    def named(self, name: str) -> Any:
-        return MISSING if _is_code(value := self._namespaces.object_at(name)) else value
+    def _named(self, name: str) -> Any:
+        value = self._namespaces.containers.get(name, self._namespaces.object_at(name))
+        return MISSING if _is_code(value) else value
 
     def _key_of(self, path: str, name: str) -> str:
         """A generator that a peer has seeded otherwise has another, so each keeps its own numbers."""

@@ -615,6 +615,10 @@ REFUSED = {
         ),
         ON_ONE_REPLICA.format("best"),
     ),
+    "a factor that each epoch resets": (
+        lines("last, tau = 0, 1.0", top="if run.epoch != last: last, tau = run.epoch, 1.0\ntau *= 0.5; scale = tau"),
+        "changes `tau` for the loss in each batch",
+    ),
     "a cell of pandas": (
         lines("import pandas\nlog = pandas.DataFrame()", "log.loc[step, 'a'] = 1", after="log.to_csv(os.devnull)"),
         "needs the script's `log` .* cannot get this DataFrame",

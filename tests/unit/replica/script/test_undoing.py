@@ -1,7 +1,9 @@
 """A survivor's script counts as if it had one batch in each step."""
 
 import pytest
+import torch
 
+from elastic_train.replica.script import unseen_changes
 from tests.support.restarted_scripts import CALLBACK, METER, METRIC_LOGGER, STEPS, TOP, lines
 
 COUNTED = {
@@ -140,6 +142,11 @@ AT_A_GUARD = {
         CALLBACK.format("self.total = 0.9 * self.total + 1") + "last = 0",
         f"if {EPOCH} != last: last = {EPOCH}\nfire(0); scale = callback.total + last",
     ),
+    "one that counts after the step": (
+        "last = n = 0",
+        f"if {EPOCH} != last: last, n = {EPOCH}, 0\nscale = n",
+        "n += 1",
+    ),
     "in a dict": (
         "own, last = collections.Counter(), 0",
         f"if {EPOCH} != last: last = {EPOCH}; own.clear()\nown[min('n')] += 1; scale = own['n']",
@@ -151,15 +158,15 @@ AT_A_GUARD = {
 def test_all_batches_of_a_step_see_the_same_count_when_a_guard_fires(
     kind, with_batches_taken_over, run_as_launched, capsys
 ):
-    before, top = AT_A_GUARD[kind]
+    before, top, *body = AT_A_GUARD[kind]
     top += "\nif run.step_number > 2: print('scale', scale)"
 
     def printed():
         return [line for line in capsys.readouterr().out.splitlines() if line.startswith("scale")]
 
-    run_as_launched(TOP + lines(before, top=top))
+    run_as_launched(TOP + lines(before, *body, top=top))
     expected = [each for each in printed() for _ in range(2)]
-    with_batches_taken_over(before, top=top)
+    with_batches_taken_over(before, *body, top=top)
 
     assert len(expected) == 2 * (STEPS - 2)
     assert printed() == expected
@@ -186,3 +193,36 @@ def test_a_large_sum_goes_back_with_its_count(kind, with_batches_taken_over):
     before, top, mean = SUMS[kind]
 
     assert with_batches_taken_over(before, top=top, after=f"results.append(float({mean}))") == [1]
+
+
+def test_a_factor_under_a_guard_of_each_step_is_the_same_for_all_batches_once_a_replica_is_missing(
+    with_batches_taken_over,
+):
+    # The first batch of each early step does nothing, as if there were none.
+    top = (
+        "if (run.step_number > 4 or has_begun) and run.step_number != last: last = run.step_number; factor *= 0.5\n"
+        "has_begun, scale = True, factor; results.append(factor)"
+    )
+
+    seen = with_batches_taken_over("last, factor, has_begun = 0, 1.0, False", "has_begun = False", top=top)
+
+    assert seen[8:] == [0.5**step for step in range(5, STEPS + 1) for _ in range(2)]
+
+
+def test_a_count_that_begins_while_a_replica_is_missing_advances_once_in_a_step(with_batches_taken_over, monkeypatch):
+    monkeypatch.setattr(unseen_changes, "_TIME_PER_SEARCH", 1e9)
+    top = "if run.step_number > 5: fire(0)"
+
+    assert with_batches_taken_over(CALLBACK.format("self.n += 1"), top=top, after="results.append(callback.n)") == [
+        STEPS - 5
+    ]
+
+
+def test_a_bank_of_features_is_not_copied_for_each_batch(run_as_launched, monkeypatch):
+    sizes, clone = set(), torch.Tensor.clone
+    monkeypatch.setattr(torch.Tensor, "clone", lambda self, **named: sizes.add(self.numel()) or clone(self, **named))
+    before = "bank, small, n = torch.ones(5_000_000), torch.ones(9999), 0"
+
+    run_as_launched(TOP + lines(before, top="n += 1; bank[n] *= 0.5; small[n] *= 0.5; scale = bank[n] + small[n]"))
+
+    assert max(sizes) == 9999

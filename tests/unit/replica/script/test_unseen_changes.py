@@ -301,6 +301,77 @@ def test_a_copy_of_the_weights_travels_although_a_changed_dict_names_it(result_o
     assert result_of(text, restart=RESTART) == result_of(text)
 
 
+TABLE = "table = [{'w': 1}, {'w': 5}]; own = types.SimpleNamespace(now=table[0])"
+MEAN = "mean = {name: each.clone() for name, each in model.state_dict().items()}; kept = {}\n"
+WATCH = """
+def watch(factory):
+    stats = collections.defaultdict(factory)
+    def hook(_): stats[run.step_number // 5].append(1)
+    model.weight.register_hook(hook)
+    return stats
+"""
+SHARED = {
+    "an entry of a constant table": lines(
+        TABLE,
+        top="setattr(own, 'now', table[run.step_number % 4 // 2]); scale = own.now['w']",
+        after="results.extend(table)",
+    ),
+    "for the next step": lines(
+        TABLE + "; now = table[0]", "now = table[step % 4 // 2]", top="scale = now['w']", after="results.extend(table)"
+    ),
+    "a new list in place of a constant": lines(
+        "first = now = [1]", "if step == 3: now = [2]", top="scale = now[0]", after="results.append(first)"
+    ),
+    "a dict of weights in a dict to save": lines(
+        MEAN,
+        "mean['weight'].lerp_(model.weight.detach(), 0.1)\n"
+        "kept.update(step=step, mean=mean); torch.save(kept, out / 'a')",
+    ),
+    "in a hidden one": lines(
+        MEAN + "note = lambda **x: kept.update(x)",
+        "mean['weight'].lerp_(model.weight.detach(), 0.1); note(step=step, mean=mean)",
+        after="results.append(mean['weight'].tolist())",
+    ),
+    "a hook's defaultdict": lines(WATCH + "stats = watch(list)", after="results.append(dict(stats))"),
+    "with a lambda": lines(WATCH + "stats = watch(lambda: [])", after="results.append(dict(stats))"),
+    "one that the loop makes": lines(
+        CALLBACK.format("self.best = self.best or collections.defaultdict(int); self.best[x] += 1"),
+        "fire(step // 4)",
+        after="results.append(dict(callback.best))",
+    ),
+    "a tensor that is also in a list which stays behind": lines(
+        "a, b = [], []",
+        "a.extend([value := torch.tensor(step), slice(0)]); b.append(value)",
+        after="use(a); results.append(repr(b))",
+    ),
+}
+
+
+@pytest.mark.parametrize("kind", SHARED)
+def test_a_load_binds_each_name_to_the_object_that_the_sender_has_under_it(kind, result_of):
+    assert result_of(SHARED[kind], restart=RESTART) == result_of(SHARED[kind])
+
+
+def test_an_object_has_the_same_path_whichever_names_an_earlier_stage_has_left_for_it(run_as_launched, monkeypatch):
+    paths, values = set(), UnseenChanges.values
+    monkeypatch.setattr(UnseenChanges, "values", lambda self: paths.update(values(self)) or values(self))
+    body = "for each in meters: list(map(each.add, [1]))"
+
+    run_as_launched(TOP + METER + lines("meters = [Meter()]", body) + lines(body=body))
+
+    assert paths == {"meters[0] / total"}
+
+
+def test_a_loaded_count_still_takes_a_large_sum_along(result_of, monkeypatch):
+    paths, values = set(), UnseenChanges.values
+    monkeypatch.setattr(UnseenChanges, "values", lambda self: paths.update(values(self)) or values(self))
+    before = CALLBACK.format("self.n += 1\n        if self.n > 4: self.total = self.total + torch.ones(9999)")
+
+    result_of(lines(before, "fire(0); run._loop._state.export()"), restart=3)
+
+    assert paths == {"callback / n", "callback / total"}
+
+
 def test_a_change_in_the_last_step_before_a_restart_is_found(result_of):
     text = lines("own = types.SimpleNamespace(a=1)", f"if step == {RESTART}: setattr(own, 'a', 2)", top="scale = own.a")
 
