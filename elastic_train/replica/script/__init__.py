@@ -32,6 +32,7 @@
 - ``unseen_changes``: notices and carries what the walk could not follow
 - ``namespaces``: compares its variables and objects with what they were before the loop, for that
 - ``marks``: what shows a change in a value
+- ``switches``: lets it set itself up again after a load
 - ``undoing``: takes back a change in a value
 - ``name_roles``: tells from its source what it does with a name
 - ``log_files``: finds the files that its loop adds to

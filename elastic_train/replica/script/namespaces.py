@@ -6,6 +6,7 @@ import inspect
 import sys
 import weakref
 from argparse import Namespace
+from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import accumulate
@@ -63,8 +64,9 @@ class Namespaces:
         """
         self._variables, self._carried = Variables(), carried
         self._objects: dict[str, Callable[[], Any]] = {}
-        self.containers: dict[str, Any] = {}
-        """The lists and dicts among the objects, by path."""
+        self._containers: dict[str, Any] = {}
+        """The lists and dicts among the objects, to which there is no weak reference."""
+        self._paths_of_containers: dict[int, str] = {}
         self._paths: dict[int, str] = {}
         self._contents: dict[str, Callable[[], _Contents]] = {}
         files, objects = {}, list(objects)
@@ -76,7 +78,8 @@ class Namespaces:
         for path, value in _with_inner_modules(objects):
             is_value = is_generator(value) or issubclass(type(value), Numbers | bytes)
             if is_container(value):
-                self.containers[path] = value
+                if not issubclass(type(value), tuple):
+                    self._containers[path], self._paths_of_containers[id(value)] = value, path
             elif not is_value and self._add(path, value):
                 own = _own_file(value)
                 files = {own.get("__name__"): own, **files} if own else files
@@ -93,13 +96,23 @@ class Namespaces:
 
     def object_at(self, path: str) -> Any:
         """Return MISSING if there is none."""
-        value = self._objects[path]() if path in self._objects else None
+        value = self._objects[path]() if path in self._objects else self._containers.get(path)
         return MISSING if value is None else value
 
     def path_of(self, value: Any) -> str:
         """Return it if the object was there before the loop."""
         path = self._paths.get(id(value), "")
         return path if path and self._objects[path]() is value else ""
+
+    def path_of_container(self, value: Any) -> str:
+        return self._paths_of_containers.get(id(value), "")
+
+    def release_containers(self) -> None:
+        """Free those that the script has dropped."""
+        unused: dict[str, Any] = {"": []}
+        for path in list(self._containers):
+            if sys.getrefcount(self._containers[path]) == sys.getrefcount(unused[""]):
+                del self._paths_of_containers[id(self._containers.pop(path))]
 
     def contents(self, path: str) -> _Contents | None:
         """Return the values by name, and the way to their variables."""
@@ -121,14 +134,14 @@ class Namespaces:
         """Return whether it is a module that has replaced a buffer which is not persistent, as for RoPE."""
         return self._tables(path) != self._first_tables[path]
 
-    def tensors(self) -> Iterator[tuple[str, str, str, Numbers]]:
-        """Yield the tensors and arrays that do not travel anyway, each with its path, its name and its subscripts."""
+    def fillable(self) -> Iterator[tuple[str, str, str, Any]]:
+        """Yield the tensors, arrays and defaultdicts, each with its path, its name and its subscripts."""
         for path, contents in self._contents.items():
             for name, value in list(contents()[0].items()):
                 for keys, each in (
                     entries_in(value, 2) if is_plain_name(name) and id(value) not in self._carried else ()
                 ):
-                    if type(each) in (torch.Tensor, np.ndarray):
+                    if type(each) in (torch.Tensor, np.ndarray, defaultdict):
                         yield path, name, "".join(f"[{key!r}]" for key in keys), each
 
     def _add(self, path: str, value: Any) -> bool:

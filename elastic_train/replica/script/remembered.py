@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import cache
-from itertools import islice
+from itertools import filterfalse, islice
 from typing import Any
 
 import numpy as np
@@ -44,6 +44,7 @@ from elastic_train.replica.script.state_encoding import (
     SCALARS,
     is_generator,
 )
+from elastic_train.replica.script.switches import Switches
 from elastic_train.replica.script.undoing import CarefulUndo, Treatment, Undo, UndoRules
 from elastic_train.replica.script.unseen_changes import ScriptObjects, UnseenChanges, Verdicts
 from elastic_train.replica.script.variables import OWN_TRAINER, is_installed, script_frames
@@ -54,6 +55,7 @@ _LOOKED_AT = 16
 _MOST_OF_BANK = 1 << 22
 """The numbers of a tensor of which each batch changes a few rows, beyond which it is too large to copy each time."""
 _SEED = " (seed)"
+_SWITCH = "switch "
 _NO_OBJECTS = ScriptObjects([], {})
 
 
@@ -82,13 +84,20 @@ class Remembered:
         sums = list(filter(choice.grows_with_batches, sums))
         self._sums = {each.path: each for each in sums if not choice.is_guarded(each)}
         self._plain_sums = [each for each in self._sums.values() if not issubclass(type(each.read()), dict)]
+        self._plain_sums += choice.derived_from(self._plain_sums)
         self._other_sums = [each for each in sums if each not in self._plain_sums]
         """A guard decides on each, or may be among its entries."""
         self.unseen = UnseenChanges(objects, loop, choice.verdicts(), carried)
         self._known_sums, self._roles_of = set(sums), cache(roles_of)
         self._rules = UndoRules(self.unseen.name_of, self._treatment)
-        self._careful_undo = CarefulUndo(self._rules)
+        self._careful_undo = CarefulUndo(self._rules, filterfalse(choice.is_guard, self._other_sums))
         self._guards = choice.guards()
+        own = [each for each in choice.guards() if each.path not in self._variables and choice.may_switch(each)]
+        self._switches = {each.path: each for each in own}
+        self._resets = any(each.path in self._variables for switch in own for each in choice.controlled_by(switch))
+        self.switches = Switches()
+        self.has_loaded = False
+        """The script's loop takes it back, once it has looked at the ``switches``."""
         self._files = loop.files
         self._saving_lines = {each.places for each, _ in choice.asks_to_save()}
         generators = {path: each.read() for path, each in self._variables.items() if is_generator(each.read())}
@@ -97,8 +106,7 @@ class Remembered:
         """Of the generators that the sender of a state has seeded otherwise. This script then keeps its own numbers."""
         self._undo = Undo()
         """Of the sums, from when the batch began."""
-        self.has_made_no_step = False
-        """Set it when ``run.step`` returns false."""
+        self._has_made_no_step = False
 
     @property
     def names(self) -> list[str]:
@@ -108,16 +116,27 @@ class Remembered:
     def values(self) -> dict[str, Any]:
         """Return what a peer or a checkpoint must get."""
         values = {path: each.read() for path, each in self._variables.items()}
-        return self._seeds | {
+        values = {
             at: each for at, each in values.items() if each is not MISSING and (at in self._needs or _is_plain(each))
         }
+        # Without anything that a block could reset, a restarted script simply runs it.
+        switches = self._switches | self.unseen.switches if self._resets or self.unseen.taken_back else {}
+        marks = {_SWITCH + at: each.read() for at, each in switches.items() if type(each.read()) in (bool, int, str)}
+        return self._seeds | values | marks
 
     def load(self, path: str, load: Callable[[Any], Any]) -> None:
         """``load`` takes the variable's present value, and returns the one that it is to have."""
+        if path.startswith(_SWITCH):
+            name = path.removeprefix(_SWITCH)
+            if switch := self._switches.get(name) or self.unseen.switch(name):
+                self.switches.note_loaded(switch, load(None))
         if path in self._seeds and load(None) != self._seeds[path]:
             self._other_seeds.add(path.removesuffix(_SEED))
         is_wanted = path in self._variables and path not in self._other_seeds
-        if is_wanted and (value := load(self._variables[path].read())) is not MISSING:
+        if not is_wanted or (value := load(own := self._variables[path].read())) is MISSING:
+            return
+        # The script keeps what it has set up, such as a progress bar.
+        if value is not None or path in self._needs or own is MISSING or _is_plain(own):
             _write(self._variables[path], value)
 
     def asks_to_save(self) -> bool:
@@ -147,6 +166,11 @@ class Remembered:
         """Call it when ``run.step`` begins."""
         self._careful_undo.before_step()
 
+    def after_no_step(self) -> None:
+        """Call it when ``run.step`` returns false."""
+        self._has_made_no_step = True
+        self._careful_undo.after_no_step()
+
     @contextmanager
     def taken_back(self) -> Iterator[None]:
         """Undo what the block adds to those that steer the training."""
@@ -166,7 +190,7 @@ class Remembered:
         for file in self._files:
             if not file.closed:
                 file.flush()
-        has_made_no_step, self.has_made_no_step = self.has_made_no_step, False
+        has_made_no_step, self._has_made_no_step = self._has_made_no_step, False
         undo, self._undo = self._undo if has_made_no_step else Undo(), Undo()
         self.unseen.end_batch(takes_back=(takes_back := has_made_no_step and passes == 1))
         self._careful_undo.end_batch(self._with_unseen(), takes_back=takes_back)
@@ -174,7 +198,7 @@ class Remembered:
             undo.apply()
         changed = undo.changed() if passes > 1 else set()
         for path, variable in self._sums.items():
-            if path in self._counts and variable in changed:
+            if path in self._counts and (variable,) in changed:
                 raise ConfigError(
                     f"the script counts its batches in {self._needs[path]}, and a step has {passes}, or more while a "
                     "replica is missing: count under `if run.step(loss):`, or use run.step_number"
@@ -201,7 +225,7 @@ class _Choice:
     def __init__(self, loop: Round, carried: Container[int]) -> None:
         self._loop, self._carried = loop, carried
         keys = list(filter(self._is_key, loop.changes))
-        tables = (each for key in keys for each in self._controlled_by(key))
+        tables = (each for key in keys for each in self.controlled_by(key))
         caches = {*keys, *(each for each in tables if not _adds_to_itself(each, loop.changes[each]))}
         self._changes = {
             each: changes
@@ -240,7 +264,7 @@ class _Choice:
                 if self._is_missed(other, variable):
                     self.needed.setdefault(other, what)
         saved = [each for each in self._changes if each in loop.beside_weights and self.only_counts(each)]
-        wanted = [*self._read_later, *(each for each in saved if not any(self._controlled_by(each)))]
+        wanted = [*self._read_later, *(each for each in saved if not any(self.controlled_by(each)))]
         wanted += [each for lead in leading for each in (lead, *self._companions(lead), *self._sums_with(lead))]
         self.wanted = list(filter(_is_live, dict.fromkeys(wanted)))
         """Those that travel while they are plain, and otherwise are likely to be a cache."""
@@ -285,10 +309,10 @@ class _Choice:
                 )
             elif not self._is_of_first(variable) or is_generator(variable.read()):
                 continue
-            elif self._is_of_library(variable) and not self._is_guard(variable):
+            elif self._is_of_library(variable) and not self.is_guard(variable):
                 # A metric, say, which the library resets in ways that its source does not show.
                 continue
-            elif what == REPORTS and not self._is_guard(variable):
+            elif what == REPORTS and not self.is_guard(variable):
                 yield (
                     f"the script reports `{variable.path}`, but adds to it on only one replica "
                     f"({self.line(variable)}), and the next would lack its beginning: let every replica add to it, and "
@@ -304,16 +328,25 @@ class _Choice:
 
     def guards(self) -> list[Variable]:
         """Return the script's flags and numbers that let something happen only once, as in ``if epoch != last:``."""
-        guards = (each for each in self._loop.changes if self._is_guard(each) and not self._is_of_library(each))
+        guards = (each for each in self._loop.changes if self.is_guard(each) and not self._is_of_library(each))
         return [
             each for each in guards if (_is_unset(each) or type(each.read()) in SCALARS) and not self._adds_up(each)
         ]
+
+    def may_switch(self, guard: Variable) -> bool:
+        """Unlike one that travels with its object, or that differs between the replicas."""
+        return not (self.travels(guard) or self._is_of_first(guard) or self._is_timer(guard))
+
+    def derived_from(self, sums: Collection[Variable]) -> list[Variable]:
+        """Return those that a batch computes from the sums for the next."""
+        later = (each for each in self._read_later if each not in sums and not self.is_guarded(each))
+        return [each for each in later if all(_variables_in(change.data) & {*sums} for change in self._changes[each])]
 
     def verdicts(self) -> Verdicts:
         chosen = {*self.needed, *(each for each in self.wanted if type(each.read()) is not list)}
         rest = (each for each in self._changes if each not in chosen and not self.travels(each))
         rest = (each for each in rest if self._adds_up(each) or not self._is_of_library(each))
-        unread = [each for each in rest if not (self._is_guard(each) or self._is_of_first(each) or self._sets_up(each))]
+        unread = [each for each in rest if not (self.is_guard(each) or self._is_of_first(each) or self._sets_up(each))]
         return Verdicts(self._uses, unread)
 
     def asks_to_save(self) -> list[tuple[Asked, Sources]]:
@@ -341,7 +374,7 @@ class _Choice:
 
     def is_guarded(self, variable: Variable) -> bool:
         """As by ``if not done:``."""
-        return any(map(self._is_guard, self._deciding_on(variable)))
+        return any(map(self.is_guard, self._deciding_on(variable)))
 
     def only_counts(self, variable: Variable) -> bool:
         """Unlike a sum that is reset, a mean of rewards, or the place in a queue of features."""
@@ -382,11 +415,11 @@ class _Choice:
             if variable not in self._changes or (variable, lasts, matters) in self._seen:
                 continue
             self._seen.add((variable, lasts, matters))
-            adds_up, is_guard = self._adds_up(variable), self._is_guard(variable)
+            adds_up, is_guard = self._adds_up(variable), self.is_guard(variable)
             # Any other guard only spares work that a restarted script must do again, as `if epoch != last_epoch`.
             if adds_up or (is_guard and not self._is_lazy(variable) and (matters or self._is_latch(variable))):
                 self.needed.setdefault(variable, what)
-            elif not is_guard or not (type(variable.read()) is dict or any(self._controlled_by(variable))):
+            elif not is_guard or not (type(variable.read()) is dict or any(self.controlled_by(variable))):
                 self._read_later.setdefault(variable, what)
             for change in self._changes[variable]:
                 self._follow(change.data, what, lasts=lasts)
@@ -394,7 +427,7 @@ class _Choice:
 
     def _companions(self, variable: Variable) -> list[Variable]:
         """Return what a restarted script would miss because it has this one, such as the step of the lowest loss."""
-        others = self._controlled_by(variable)
+        others = self.controlled_by(variable)
         return [each for each in others if (each in self._changes or _is_unset(each)) and _is_live(each)]
 
     def _is_missed(self, companion: Variable, variable: Variable) -> bool:
@@ -404,7 +437,7 @@ class _Choice:
         if self._is_of_first(companion):
             is_name = companion.read() is MISSING or companion in self._loop.file_names
             return is_name and not self._adds_up(variable)
-        if self._is_guard(variable) and not self._is_latch(variable):
+        if self.is_guard(variable) and not self._is_latch(variable):
             return True
         set_up = Tested(variable, is_for_beginning=True)
         return companion.read() is MISSING or any(set_up in each.conditions for each in self._loop.changes[companion])
@@ -418,7 +451,7 @@ class _Choice:
         tested = {each for change in self._loop.changes[variable] for each in _variables_in(change.conditions)}
         return tested & self._loop.changes.keys()
 
-    def _controlled_by(self, variable: Variable) -> Iterator[Variable]:
+    def controlled_by(self, variable: Variable) -> Iterator[Variable]:
         for other, changes in self._loop.changes.items():
             if other is not variable and any(variable in _variables_in(each.conditions) for each in changes):
                 yield other
@@ -426,7 +459,7 @@ class _Choice:
     def _adds_up(self, variable: Variable) -> bool:
         return _adds_to_itself(variable, self._changes.get(variable, ()))
 
-    def _is_guard(self, variable: Variable) -> bool:
+    def is_guard(self, variable: Variable) -> bool:
         """Return whether its own value decides when it changes."""
         tests = [_variables_in(each.conditions) for each in self._loop.changes.get(variable, ())]
         is_there = variable.read() is not MISSING or variable.owner is not None
@@ -442,16 +475,16 @@ class _Choice:
     def _is_switch(self, variable: Variable) -> bool:
         """Return whether it guards a set-up that a restarted script must make again, and can."""
         steps = (_variables_in(each.occasions) for each in self._loop.effects if each.what != SAVES)
-        if not self._is_guard(variable) or self._is_latch(variable) or any(variable in each for each in steps):
+        if not self.is_guard(variable) or self._is_latch(variable) or any(variable in each for each in steps):
             return False
         # Nothing tells a restarted script how far a count has run down.
         if any(variable in each.data and Origin.STEP not in each.conditions for each in self._loop.changes[variable]):
             return False
-        made = (each for each in self._controlled_by(variable) if _is_unset(each) or not _is_plain(each.read()))
+        made = (each for each in self.controlled_by(variable) if _is_unset(each) or not _is_plain(each.read()))
         return variable in _variables_in(self._loop.configuring) or any(map(_is_live, made))
 
     def _is_record(self, variable: Variable) -> bool:
-        return self._is_guard(variable) and self._is_measured(variable) and not self._is_lazy(variable)
+        return self.is_guard(variable) and self._is_measured(variable) and not self._is_lazy(variable)
 
     def _is_latch(self, variable: Variable) -> bool:
         """Return whether it changes on an occasion that may not come again."""
@@ -470,7 +503,7 @@ class _Choice:
     def _is_history(self, variable: Variable) -> bool:
         """Unlike a cache, it grows whatever it has. One of the weights is too large, and left to ``LostCopies``."""
         changes, value = self._loop.changes[variable], variable.read()
-        grows = any(variable in each.data for each in changes) and not self._is_guard(variable)
+        grows = any(variable in each.data for each in changes) and not self.is_guard(variable)
         is_container = hasattr(type(value), "__setitem__") or type(value) is set
         if not (is_container and grows) or any(Origin.WEIGHTS in each.data for each in changes):
             return False
@@ -483,7 +516,7 @@ class _Choice:
 
     def _is_figure(self, variable: Variable) -> bool:
         """Return whether it is a sum or a rare measure without which a restarted script sets nothing up."""
-        if variable not in self._changes or self._is_guard(variable) or self._is_of_first(variable):
+        if variable not in self._changes or self.is_guard(variable) or self._is_of_first(variable):
             return False
         is_rare = all(self._varies(each.conditions) for each in self._changes[variable])
         return (is_rare or self._adds_up(variable)) and not self._sets_up(variable)
@@ -499,7 +532,7 @@ class _Choice:
         grows = any(each.is_arithmetic and variable in each.data and not each.conditions for each in changes)
         is_reset = any(
             variable not in each.data
-            and any(map(self._is_guard, _variables_in(each.conditions) & self._loop.changes.keys()))
+            and any(map(self.is_guard, _variables_in(each.conditions) & self._loop.changes.keys()))
             for each in changes
         )
         return type(variable.read()) is float and grows and is_reset and not is_of_batch
@@ -508,13 +541,11 @@ class _Choice:
         """Return whether it is a sum that only the first replica keeps, over the whole run."""
         changes = self._loop.changes[variable]
         is_sum = self._adds_up(variable) and all(variable in each.data for each in changes)
-        return (
-            is_sum and self._is_of_first(variable) and not (self._is_guard(variable) or self._is_of_library(variable))
-        )
+        return is_sum and self._is_of_first(variable) and not (self.is_guard(variable) or self._is_of_library(variable))
 
     def _is_free(self, variable: Variable, reported: Iterable[Variable]) -> bool:
         """Return whether it is a number that can travel without harm. A lambda or a hook may read it unseen."""
-        if type(variable.read()) not in (int, float) or self._is_guard(variable) or self._is_of_first(variable):
+        if type(variable.read()) not in (int, float) or self.is_guard(variable) or self._is_of_first(variable):
             return False
         is_metric = isinstance(variable.owner, torch.nn.Module) or any(
             each.owner is variable.owner for each in reported
@@ -525,7 +556,7 @@ class _Choice:
         beside = frozenset[Any]().union(*(each for each in self._loop.together if variable in each))
         resets = {each.conditions for each in self._changes[variable] if variable not in each.data}
         others = {each for each, own in self._loop.changes.items() if resets & {change.conditions for change in own}}
-        others |= {*self._controlled_by(variable), *(_variables_in(beside) & self._loop.changes.keys())}
+        others |= {*self.controlled_by(variable), *(_variables_in(beside) & self._loop.changes.keys())}
         is_alone = any(each not in self._changes or type(each.read()) in (list, deque, dict) for each in others)
         return not (
             Origin.CLOCK in beside
@@ -538,9 +569,9 @@ class _Choice:
         """Return whether it tells a module or a library that a table is large enough, as with RoPE."""
         is_inner = self._is_of_library(variable) or Origin.INPUT in self._loop.changes[variable][0].conditions
         saves = (each.occasions for each in self._loop.effects if each.what == SAVES)
-        if not (is_inner and self._is_guard(variable)) or any(variable in _variables_in(each) for each in saves):
+        if not (is_inner and self.is_guard(variable)) or any(variable in _variables_in(each) for each in saves):
             return False
-        makes = any(not isinstance(each.read(), int | float) for each in self._controlled_by(variable))
+        makes = any(not isinstance(each.read(), int | float) for each in self.controlled_by(variable))
         return makes or variable in _variables_in(self._loop.configuring)
 
     def _is_of_library(self, variable: Variable) -> bool:
@@ -553,7 +584,7 @@ class _Choice:
         value, changes = variable.read(), self._loop.changes[variable]
         is_number = _is_plain(value) and not isinstance(value, bool | str | None)
         is_computed = any(_variables_in(each.data) for each in changes)
-        is_record = self._is_guard(variable) and any(Origin.MEASURE in each.data for each in changes)
+        is_record = self.is_guard(variable) and any(Origin.MEASURE in each.data for each in changes)
         used = _variables_in(changes[0].data | changes[0].conditions) & self._loop.changes.keys() - {variable}
         follows_count = any(each in change.data for each in used for change in self._loop.changes[each])
         is_mark = (value is None and is_record) or (isinstance(value, bool) and follows_count)

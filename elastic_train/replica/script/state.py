@@ -118,8 +118,8 @@ class ScriptState:
         """Carry those variables. Call it before the loop."""
         self._remembered, self._beginning.is_complete = remembered, False
         self._encode()
-        for path, tensor in remembered.unseen.tensors():
-            self._beginning.note(_UNSEEN + path, tensor)
+        for path, value in remembered.unseen.fillable():
+            self._beginning.note(_UNSEEN + path, value)
         self._beginning.is_complete = True
 
     def tensors(self) -> dict[str, torch.Tensor]:
@@ -215,7 +215,9 @@ class ScriptState:
         self._entries.clear()
         self._entries.update({key: value for key, value in loaded.items() if value is not MISSING})
         for name, own in self._objects.items():
-            load(name, own)
+            if name not in without:
+                load(name, own)
+        self._remembered.has_loaded = True
         for name in content:
             if name.startswith(_COPY) and name not in without:
                 self._load_copy(name.removeprefix(_COPY), partial(load, name))

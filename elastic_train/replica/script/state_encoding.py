@@ -108,12 +108,7 @@ class ValueEncoder:
         self._seen: dict[object, tuple[str, Any]] = {}
         """The first path of each value. The value is kept, so that no other gets its address."""
         self._is_in_object = False
-        self._variable: Any = MISSING
-        """The value that ``encode_variable`` is in."""
-
-    @property
-    def _is_in_variable(self) -> bool:
-        return self._variable is not MISSING
+        self._is_in_variable = False
 
     def encode(self, value: Any, path: str) -> Any:
         if type(value) in _PLAIN:
@@ -149,8 +144,8 @@ class ValueEncoder:
         would outlast a joiner's timeouts.
         """
         problems, seen, tensors = len(self.problems), len(self._seen), len(self.tensors)
-        self._variable = value
-        encoded, self._variable = self.encode(value, path), MISSING
+        self._is_in_variable = True
+        encoded, self._is_in_variable = self.encode(value, path), False
         if len(self.problems) == problems:
             return encoded
         del self.problems[problems:]
@@ -185,7 +180,7 @@ class ValueEncoder:
             if isinstance(factory, type) and _is_record_class(factory):
                 return ["defaultdict", _class_name(factory), *self._pairs(value, path)]
             # The receiver has its own, whose factory may be a lambda.
-            has_own = factory is not None and (value is self._variable or bool(self._names.name_of(value)))
+            has_own = factory is not None and bool(self._names.name_of(value))
             if type(value) not in (dict, OrderedDict, Counter) and not has_own:
                 self._require_own(value, path)
             return [kind if type(value) in (OrderedDict, Counter) else "dict", *self._pairs(value, path)]

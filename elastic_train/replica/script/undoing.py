@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable, Collection, Hashable, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from enum import Enum, auto
 from functools import partial
 from typing import Any, NamedTuple
@@ -30,6 +30,8 @@ _MOST_COPIED = 1 << 12
 """The entries of a container and the numbers of a tensor that each batch copies in any case."""
 _DICTS = (dict, defaultdict, OrderedDict, Counter)
 _DEPTH = 4
+_Place = tuple[Any, ...]
+"""A variable, and the keys that lead into its value. It stays the same if the script makes that value anew."""
 
 
 class Treatment(Enum):
@@ -65,39 +67,33 @@ class Undo:
     def __init__(self, variables: Iterable[Variable] = (), rules: UndoRules | None = None) -> None:
         self._rules = rules or UndoRules()
         self._values: dict[Variable, Any] = {}
-        self._dicts: list[tuple[dict[Any, Any], set[Any], dict[Any, Any]]] = []
-        """Each with its keys, and the entries that may be kept."""
-        self._sizes: list[tuple[Any, int]] = []
+        self._dicts: list[tuple[_Place, dict[Any, Any], set[Any], dict[Any, Any]]] = []
+        """Each with its place, its keys, and the entries that may be kept."""
+        self._sizes: list[tuple[_Place, Any, int]] = []
         self._others: list[Callable[[], object]] = []
         for each in variables:
             if self._may_keep(each, value := each.read()):
                 self._values[each] = value
-                self._note(each, value, _DEPTH)
+                self._note((each,), value)
 
-    def changed(self) -> set[Hashable]:
-        """Return a key for each variable and each entry of a dict that is another by now, and each resized list."""
-        keys: set[Hashable] = {each for each, old in self._values.items() if each.read() is not old}
-        keys |= {(id(own), at) for own, _, old in self._dicts for at in old if own.get(at, MISSING) is not old[at]}
-        return keys | self.new_entries() | {id(own) for own, size in self._sizes if len(own) != size}
+    def changed(self) -> set[_Place]:
+        """Return those of the variables and entries that are others by now, and of the resized lists."""
+        places = {place for place, old, new, _ in self._pairs() if old is not new}
+        return places | self.new_entries() | {place for place, own, size in self._sizes if len(own) != size}
 
-    def new_entries(self) -> set[Hashable]:
-        return {(id(own), at) for own, old, _ in self._dicts for at in own.keys() - old}
+    def new_entries(self) -> set[_Place]:
+        return {(*place, key) for place, own, keys, _ in self._dicts for key in own.keys() - keys}
 
-    def numbers(self) -> dict[Hashable, _Number]:
+    def numbers(self) -> dict[_Place, _Number]:
         """Return those among the ``changed``."""
-        pairs: dict[Hashable, tuple[Any, Any, Any]] = {
-            at: (old, at.read(), at.write) for at, old in self._values.items()
-        }
-        for own, _, entries in self._dicts:
-            pairs |= {(id(own), at): (old, own.get(at), partial(own.__setitem__, at)) for at, old in entries.items()}
         return {
-            key: _Number(old, new, write)
-            for key, (old, new, write) in pairs.items()
+            place: _Number(old, new, write)
+            for place, old, new, write in self._pairs()
             if write and old is not new and {type(old), type(new)} <= {int, float}
         }
 
     def apply(self) -> None:
-        for own, keys, entries in self._dicts:
+        for _, own, keys, entries in self._dicts:
             for key in own.keys() - keys:
                 del own[key]
             for key, value in entries.items():
@@ -109,11 +105,20 @@ class Undo:
             if variable.write and can_be_set and variable.read() is not value:
                 variable.write(value)
 
+    def _pairs(self) -> Iterator[tuple[_Place, Any, Any, Callable[[Any], None] | None]]:
+        """Yield each with its old value, its present one, and what sets it."""
+        yield from (((each,), old, each.read(), each.write) for each, old in self._values.items())
+        for place, own, _, entries in self._dicts:
+            yield from (
+                ((*place, key), old, own.get(key, MISSING), partial(own.__setitem__, key))
+                for key, old in entries.items()
+            )
+
     def _may_keep(self, variable: Variable, value: Any) -> bool:
         return not _is_large(value) or self._rules.treatment(variable, value) is not Treatment.NONE
 
-    def _note(self, variable: Variable, value: Any, depth: int) -> None:
-        kind = type(value)
+    def _note(self, place: _Place, value: Any) -> None:
+        variable, kind = place[0], type(value)
         if is_generator(value):
             self._others.append(partial(set_generator, value, state_of(value)))
         elif _is_large(value) and self._rules.treatment(variable, value) is not Treatment.COPY:
@@ -124,18 +129,18 @@ class Undo:
             self._others.append(partial(np.copyto, value, value.copy()))
         elif kind in (list, deque, set):
             is_short = len(value) <= _MOST_COPIED and all(self._may_keep(variable, each) for each in ends_of(value, 2))
-            self._sizes.append((value, len(value)))
+            self._sizes.append((place, value, len(value)))
             if is_short or kind is not set:
                 self._others.append(
                     partial(_refill, value, list(value)) if is_short else partial(_cut, value, len(value))
                 )
         elif kind in _DICTS and len(value) <= _MOST_COPIED:
             entries = {key: each for key, each in value.items() if self._may_keep(variable, each)}
-            self._dicts.append((value, set(value), entries))
-            for each in entries.values() if depth and len(entries) <= MOST_ENTRIES else ():
-                self._note(variable, each, depth - 1)
+            self._dicts.append((place, value, set(value), entries))
+            for key, each in entries.items() if len(place) <= _DEPTH and len(entries) <= MOST_ENTRIES else ():
+                self._note((*place, key), each)
         elif kind not in SCALARS and is_record(value) and not self._rules.is_apart(value):
-            self._note(variable, attributes_of(value), depth)
+            self._note(place, attributes_of(value))
 
 
 class CarefulUndo:
@@ -146,65 +151,88 @@ class CarefulUndo:
     its place.
     """
 
-    def __init__(self, rules: UndoRules) -> None:
+    def __init__(self, rules: UndoRules, sums: Iterable[Variable]) -> None:
+        """Of the ``sums`` a change is usual from the first batch on."""
         self._rules = rules
         self._undo = self._of_guards = Undo()
-        self._variables = 0
-        self._usual: set[Hashable] = set()
+        self._after_step = Undo(), Undo()
+        """As those two, from when ``run.step`` returned false."""
+        self._variables: Collection[Variable] = ()
+        self._guards: list[Variable] = []
+        self._usual: set[_Place] = {(each,) for each in sums}
         self._has_kept_batch = self._has_new_variables = False
-        self._last_increments: dict[Hashable, float] = {}
+        self._last_increments: dict[_Place, float] = {}
         """Of all numbers that the last batch without a guard has changed before its step."""
-        self._increments: dict[Hashable, float] = {}
+        self._increments: dict[_Place, float] = {}
         """What each batch adds to a count before its step."""
-        self._beginnings: dict[Hashable, Callable[[], None]] = {}
+        self._beginnings: dict[_Place, Callable[[], None]] = {}
         """Each sets a number so that the next batch comes to the value that the kept one had."""
 
     def begin_batch(self, variables: Collection[Variable], guards: Iterable[Variable]) -> None:
-        self._undo, self._variables = Undo(variables, self._rules), len(variables)
-        self._of_guards = Undo(guards if variables else ())
+        self._variables, self._guards = variables, list(guards if variables else ())
+        self._undo, self._of_guards = Undo(variables, self._rules), Undo(self._guards)
         for each in self._beginnings.values():
             each()
 
     def before_step(self) -> None:
+        has_guard_fired = bool(self._of_guards.changed())
         if self._has_kept_batch:
             kept, self._usual = self._usual, self._undo.changed() | self._beginnings.keys()
+            # If a guard fires in each step, only such a batch shows what each adds.
+            if not (has_guard_fired or self._beginnings):
+                self._note_increments(are_certain=True)
             # The lines after the step may read an entry that only this batch has made.
-            is_alike = not self._undo.new_entries() if self._has_new_variables else self._usual <= kept
-            if is_alike and not self._of_guards.changed():
+            is_alike = not self._undo.new_entries() if self._has_new_variables else _are_among(self._usual, kept)
+            if is_alike and not has_guard_fired:
                 self._undo.apply()
-        elif not self._of_guards.changed():
-            increments = {key: new - old for key, (old, new, _) in self._undo.numbers().items()}
-            same = increments.items() & self._last_increments.items()
-            self._increments = {key: each for key, each in same if type(each) is int}
-            self._last_increments = increments
+        elif has_guard_fired:
+            self._beginnings = self._before_increments()
+        else:
+            self._note_increments(are_certain=False)
+
+    def after_no_step(self) -> None:
+        """Call it when ``run.step`` returns false."""
+        self._after_step = Undo(self._variables, self._rules), Undo(self._guards)
 
     def end_batch(self, variables: Collection[Variable], *, takes_back: bool) -> None:
         """The ``variables`` may be more by now."""
         changed = self._undo.changed() | (self._usual if self._has_kept_batch else set())
-        self._has_new_variables, has_guard_fired = len(variables) > self._variables, bool(self._of_guards.changed())
-        if not takes_back:
-            self._beginnings = {}
-        elif has_guard_fired and not self._has_kept_batch:
-            self._beginnings = self._before_increments()
-        is_usual = changed <= self._usual and not (self._has_new_variables or has_guard_fired)
-        self._has_kept_batch, self._usual = takes_back and (self._has_kept_batch or not is_usual), changed
-        if takes_back and not self._has_kept_batch:
+        self._has_new_variables = len(variables) > len(self._variables)
+        is_usual = _are_among(changed, self._usual) and not (self._has_new_variables or self._of_guards.changed())
+        since_step, guards_since_step = self._after_step
+        if takes_back and is_usual and not self._has_kept_batch:
             self._undo.apply()
+        elif takes_back and _are_among(since_step.changed(), self._usual) and not guards_since_step.changed():
+            since_step.apply()
+        self._has_kept_batch, self._usual = takes_back and (self._has_kept_batch or not is_usual), changed
+        self._beginnings = self._beginnings if takes_back else {}
         self._undo = self._of_guards = Undo()
+        self._after_step = Undo(), Undo()
 
-    def _before_increments(self) -> dict[Hashable, Callable[[], None]]:
+    def _note_increments(self, *, are_certain: bool) -> None:
+        """Otherwise two batches must agree, since one may have had a reset."""
+        increments = {place: new - old for place, (old, new, _) in self._undo.numbers().items()}
+        same = increments.items() if are_certain else increments.items() & self._last_increments.items()
+        self._increments = {place: each for place, each in same if type(each) is int}
+        self._last_increments = increments
+
+    def _before_increments(self) -> dict[_Place, Callable[[], None]]:
         """Return the ``_beginnings`` that leave what a guard has done, and take back what each batch does."""
-        numbers = {key: each for key, each in self._undo.numbers().items() if key in self._last_increments}
-        values = {key: each.new - self._increments[key] for key, each in numbers.items() if key in self._increments}
+        numbers = {at: each for at, each in self._undo.numbers().items() if at in self._last_increments}
+        values = {at: each.new - self._increments[at] for at, each in numbers.items() if at in self._increments}
         # What a reset has made of any other number is not known.
-        if all(value == numbers[key].old for key, value in values.items()):
-            assigned = {
-                name for each in self._of_guards.changed() if isinstance(each, Variable) for name in roles_of(each)
-            }
-            values |= {
-                key: each.old for key, each in numbers.items() if isinstance(key, Variable) and key.name not in assigned
-            }
-        return {key: partial(numbers[key].write, value) for key, value in values.items()}
+        if all(value == numbers[at].old for at, value in values.items()):
+            assigned = {name for guard, *_ in self._of_guards.changed() for name in roles_of(guard)}
+            # An entry has no name.
+            others = [at for at in numbers if at[0].name not in assigned and (len(at) == 1 or "" not in assigned)]
+            values |= {at: numbers[at].old for at in others}
+        return {at: partial(numbers[at].write, value) for at, value in values.items()}
+
+
+def _are_among(places: Iterable[_Place], others: Collection[_Place]) -> bool:
+    """A value that is made anew is like a change within it."""
+    around = {each[:size] for each in others for size in range(1, len(each))}
+    return all(each in around or any(each[: 1 + at] in others for at in range(len(each))) for each in places)
 
 
 def _is_large(value: Any) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import io
 import math
 import weakref
+from collections import defaultdict
 from collections.abc import Callable, Container, Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
@@ -40,7 +41,6 @@ from elastic_train.replica.script.variables import (
     modules_of,
     reached_from,
 )
-from elastic_train.tensors.samples import Numbers
 
 _IN, _SEEDED = " / ", " seeded "
 """Join a namespace's path, a name in it, and the first state of a generator."""
@@ -94,11 +94,8 @@ class UnseenChanges:
         self._kept = {each.key for each in loop.read_first | loop.read_after}
         """Those whose values outlast a round."""
         self._namespaces = Namespaces(objects.found, self._uses_of_objects, carried, self._may_be_filled)
-        containers = {
-            id(each): path for path, each in self._namespaces.containers.items() if not issubclass(type(each), tuple)
-        }
-        self.names = ObjectNames(lambda value: containers.get(id(value)) or self.name_of(value), self._named)
-        self._first_tensors = weakref.WeakValueDictionary({id(each): each for _, each in self.tensors()})
+        tensors = {id(each): each for _, each in self.fillable() if type(each) is not defaultdict}
+        self._first_tensors = weakref.WeakValueDictionary(tensors)
         self._found_tensors: Mapping[int, Any] = {}
         """At the last search. One that is still there in a later batch is no activation."""
         self._counting: set[int] = set()
@@ -112,12 +109,18 @@ class UnseenChanges:
         self._needs: dict[str, str] = {}
         self.taken_back: dict[Hashable, Variable] = {}
         """After a batch that has ended no step."""
+        self.switches: dict[str, Variable] = {}
+        """The guards that stay behind, by keys as those of the ``values``."""
         self.guards: list[Variable] = []
         """Those of them that let something happen only once."""
 
-    def tensors(self) -> Iterator[tuple[str, Numbers]]:
-        """Yield those that the script has now, each by the path that it would have among the ``values``."""
-        return ((path + _IN + name + rest, each) for path, name, rest, each in self._namespaces.tensors())
+    @property
+    def names(self) -> ObjectNames:
+        return ObjectNames(lambda value: self._namespaces.path_of_container(value) or self.name_of(value), self._named)
+
+    def fillable(self) -> Iterator[tuple[str, Any]]:
+        """Yield what a load fills in place of making it, each by the path that it would have among the ``values``."""
+        return ((path + _IN + name + rest, each) for path, name, rest, each in self._namespaces.fillable())
 
     def begin_batch(self) -> None:
         self._batches += 1
@@ -128,6 +131,7 @@ class UnseenChanges:
 
     def end_batch(self, *, takes_back: bool) -> None:
         """``takes_back``: whether the batch is to be undone, for which all its changes must be known."""
+        self._namespaces.release_containers()
         # Each export of the state searches too. These are for what is taken back, and to end a run early.
         if (began := runtime.monotonic()) >= self._next_at or takes_back or self._batches.bit_count() == 1:
             self.search()
@@ -141,9 +145,14 @@ class UnseenChanges:
             travelling = self._travelling(changed, self._namespaces.has_new_table(path))
             for variable in changed:
                 if variable in travelling or self._has_new_record(variable):
-                    self._add(path, variable.name)
+                    key = self._add(path, variable.name)
+                    # A receiver cannot make one with a lambda.
+                    if type(variable.read()) is defaultdict and (what := self._uses.get(variable.key)):
+                        self._needs[key] = f"`{variable.path}` for {what}"
                 elif (what := self._use_of(variable)) and self._has_lost_object(variable):
                     self._needs[self._add(path, variable.name)] = f"`{variable.path}` for {what}"
+                elif not self._is_seen(variable) and NameRole.GUARD in roles_of(variable):
+                    self.switches[path + _IN + variable.name] = variable
         inner = (each for variable in self._found.values() for _, each in entries_in(variable.read(), 2))
         tensors = {id(each): each for each in inner if type(each) in (torch.Tensor, np.ndarray)}
         self._found_tensors = weakref.WeakValueDictionary(tensors)
@@ -156,6 +165,12 @@ class UnseenChanges:
         """Return what a peer or a checkpoint must get."""
         values = {key: each.read() for key, each in self._found.items()}
         return {key: each for key, each in values.items() if key in self._needs or self._can_travel(each)}
+
+    def switch(self, key: str) -> Variable | None:
+        """Return the one that a sender has among its ``switches``, and have it there too."""
+        path, _, name = key.rpartition(_IN)
+        contents = self._namespaces.contents(path)
+        return self.switches.setdefault(key, contents[1](name)) if contents and is_plain_name(name) else None
 
     def need(self, key: str) -> str:
         """Return the variable and its use, if the run cannot do without."""
@@ -180,8 +195,7 @@ class UnseenChanges:
         return "" if _is_code(value) or is_table(value) else self._namespaces.path_of(value)
 
     def _named(self, name: str) -> Any:
-        value = self._namespaces.containers.get(name, self._namespaces.object_at(name))
-        return MISSING if _is_code(value) else value
+        return MISSING if _is_code(value := self._namespaces.object_at(name)) else value
 
     def _key_of(self, path: str, name: str) -> str:
         """A generator that a peer has seeded otherwise has another, so each keeps its own numbers."""

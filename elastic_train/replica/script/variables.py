@@ -219,8 +219,8 @@ def is_own_module(module: object) -> bool:
 def _inside(outer: Found) -> Iterator[Found]:
     path, value, kind = outer.path, outer.value, type(outer.value)
     if is_container(value):
-        for key, entry in entries_of(value, MOST_ENTRIES):
-            yield Found(path + _subscript(key), entry)
+        for number, (key, entry) in enumerate(entries_of(value, MOST_ENTRIES)):
+            yield Found(path + (_subscript(key) if type(key) in (str, int) else f"[#{number}]"), entry)
     elif kind is MethodType:
         yield Found(f"{path}.__self__", value.__self__)
     elif kind is partial:

@@ -1,5 +1,7 @@
 """A survivor's script counts as if it had one batch in each step."""
 
+import textwrap
+
 import pytest
 import torch
 
@@ -142,6 +144,14 @@ AT_A_GUARD = {
         CALLBACK.format("self.total = 0.9 * self.total + 1") + "last = 0",
         f"if {EPOCH} != last: last = {EPOCH}\nfire(0); scale = callback.total + last",
     ),
+    "factors in a dict": (
+        "own, last = {'a': 1.0}, 0",
+        f"if {EPOCH} != last: last = {EPOCH}\nfor name in own: own[name] *= 0.5\nscale = own['a'] + last",
+    ),
+    "a guard of each step": (
+        CALLBACK.format("self.n += 1") + "last = 0",
+        "if run.step_number != last: last = run.step_number\nfire(0); scale = callback.n + last",
+    ),
     "one that counts after the step": (
         "last = n = 0",
         f"if {EPOCH} != last: last, n = {EPOCH}, 0\nscale = n",
@@ -226,3 +236,39 @@ def test_a_bank_of_features_is_not_copied_for_each_batch(run_as_launched, monkey
     run_as_launched(TOP + lines(before, top="n += 1; bank[n] *= 0.5; small[n] *= 0.5; scale = bank[n] + small[n]"))
 
     assert max(sizes) == 9999
+
+
+AFTER_EACH_BATCH = {
+    "what follows from a count": ("n, weight = 0, 0.0", "scale = weight", "n += 1; weight = n / 2", "pass"),
+    "a count that a guard resets": (
+        "last = n = 0",
+        f"if {EPOCH} != last: last, n = {EPOCH}, 0\nscale = n",
+        "n += 1",
+        "pass",
+    ),
+    "a logger for each epoch": (
+        METRIC_LOGGER,
+        "pass",
+        "if stepped or run.step_number > 2: logger.update(a=1)",
+        "if step % 5 == 0: results.append(logger.a.total); logger = Logger()",
+    ),
+    "meters that a guard clears": (
+        METER + "own, last = collections.defaultdict(Meter), 0",
+        f"if {EPOCH} != last: last = {EPOCH}; own.clear()\nown[0].add(1)",
+        "pass",
+        "results.append(own[0].total)",
+    ),
+}
+
+
+@pytest.mark.parametrize("kind", AFTER_EACH_BATCH)
+def test_a_survivor_ends_as_with_one_batch_in_each_step(kind, run_as_launched, as_survivor):
+    before, top, after_batch, body = AFTER_EACH_BATCH[kind]
+    step = textwrap.indent(f"stepped = run.step(loss)\n{after_batch}\nif stepped:", " " * 8).lstrip()
+
+    def result(accumulate):
+        text = lines(before, body, top=top, header=f"_ in run.batches(range(50), 2, accumulate={accumulate})")
+        variables = run_as_launched(TOP + text.replace("if run.step(loss):", step), out=None)
+        return variables["model"].weight.tolist(), variables["results"]
+
+    assert result(2) == result(1)

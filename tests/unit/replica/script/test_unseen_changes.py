@@ -319,6 +319,13 @@ SHARED = {
     "for the next step": lines(
         TABLE + "; now = table[0]", "now = table[step % 4 // 2]", top="scale = now['w']", after="results.extend(table)"
     ),
+    "by an enum": lines(
+        "import enum\nphases = list(enum.Enum('Phase', 'a b c'))\n"
+        "table = {each: {'w': each.value} for each in phases}; now = table[phases[0]]",
+        "now = table[phases[step // 4 % 3]]",
+        top="scale = now['w']",
+        after="results.extend(table.values())",
+    ),
     "a new list in place of a constant": lines(
         "first = now = [1]", "if step == 3: now = [2]", top="scale = now[0]", after="results.append(first)"
     ),
@@ -396,8 +403,12 @@ def test_a_generator_without_a_seed_keeps_its_own_numbers(result_of):
             "own[0].add(1); torch.save(own[0].get(), os.devnull)",
         ),
         (METER + "own = None", "if own is None: own = Meter(); own.cut = slice(0)\nscale = own.add(1)"),
+        (
+            "own = {}",
+            "if not own: own = collections.defaultdict(lambda: 0)\nown[run.step_number] += 1; scale = len(own)",
+        ),
     ],
-    ids=["a module", "for a file", "with what cannot be carried"],
+    ids=["a module", "for a file", "with what cannot be carried", "with a lambda"],
 )
 def test_an_object_that_the_loop_makes_and_that_cannot_be_carried_ends_the_run(before, top, result_of):
     with pytest.raises(ConfigError, match=r"needs the script's `own` for .*make that object before the loop"):
@@ -472,3 +483,11 @@ def test_an_edited_state_calls_nothing_and_replaces_no_function(result_of, monke
     text = lines(before, after="use(); results.extend([__name__, a, vars(b), c])")
 
     assert result_of(text, restart=RESTART)[2] == ["__main__", None, {"size": 1}, SimpleNamespace(count=1)]
+
+
+def test_the_script_can_free_a_dict_in_its_loop(run_as_launched):
+    before = "import gc, weakref\ncache = {'a': [torch.ones(9)]}; alive = weakref.ref(cache['a'][0])"
+
+    text = lines(before, "if step == 2: cache = None; gc.collect()\nif step == 3: results.append(alive())")
+
+    assert run_as_launched(TOP + text)["results"] == [None]
