@@ -161,7 +161,7 @@ class ScriptLoop:
             is_new = self._take_pass(loss, weight)
             if not (is_new or self._is_warming_up):
                 self._guards.once_a_step.watch(self.step_number)
-                self._guards.remembered.after_no_step()
+                self._guards.remembered.after_no_step(self._parts.passes)
         tell_accelerate(ends_step=is_new)
         return is_new
 

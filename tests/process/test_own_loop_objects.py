@@ -356,6 +356,35 @@ def test_changes_that_the_source_does_not_show_outlast_a_kill_and_a_resume(launc
     assert [event["text"] for event in named(resumed, "script_printed")] == [f"{total} {total}"]
 
 
+SETS_UP_AND_RESETS = """
+    import torch, elastic_train
+    model = torch.nn.Linear(2, 1, bias=False, dtype=torch.float64)
+    torch.nn.init.zeros_(model.weight)
+    last, count, bar = -1, 0, None
+    with elastic_train.join(model, torch.optim.SGD(model.parameters(), 1.0)) as run:
+        for _ in run.batches(range(50), 2):
+            if (run.step_number - 1) // 7 != last:
+                last, count, bar = (run.step_number - 1) // 7, 0, slice(1)
+            (loss := -model.weight.sum() * (count + bar.stop)).backward()
+            if run.step(loss):
+                count += 1
+    print(model.weight[0, 0].item())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.extended)])
+def test_a_block_that_sets_up_each_epoch_resets_its_count_once_through_a_kill_and_a_resume(launch, tmp_path, ranks):
+    (script := tmp_path / "train.py").write_text(textwrap.dedent(SETS_UP_AND_RESETS))
+    layout = {"training.steps": 100_000, "orchestrator.replicas": 2, "orchestrator.procs_per_replica": ranks}
+    run, resumed = through_a_kill_and_a_resume(launch, str(script), layout, step_s=0.02, further_steps=2)
+
+    steps = named(run, "checkpoint_saved")[-1]["inner_step"] + 2
+    assert [event["text"] for event in named(resumed, "script_printed")] == [
+        f"{sum(1.0 + at % 7 for at in range(steps))}"
+    ]
+
+
 DIES_AS_IT_SAVES = """
     import os, sys, torch, elastic_train
     from pathlib import Path

@@ -107,11 +107,11 @@ class Namespaces:
     def path_of_container(self, value: Any) -> str:
         return self._paths_of_containers.get(id(value), "")
 
-    def release_containers(self) -> None:
-        """Free those that the script has dropped."""
+    def release_containers(self, *, only_dropped: bool) -> None:
+        """Let go of them all, or of those that the script has dropped."""
         unused: dict[str, Any] = {"": []}
         for path in list(self._containers):
-            if sys.getrefcount(self._containers[path]) == sys.getrefcount(unused[""]):
+            if not only_dropped or sys.getrefcount(self._containers[path]) == sys.getrefcount(unused[""]):
                 del self._paths_of_containers[id(self._containers.pop(path))]
 
     def contents(self, path: str) -> _Contents | None:

@@ -166,10 +166,12 @@ class Remembered:
         """Call it when ``run.step`` begins."""
         self._careful_undo.before_step()
 
-    def after_no_step(self) -> None:
+    def after_no_step(self, passes: int) -> None:
         """Call it when ``run.step`` returns false."""
         self._has_made_no_step = True
-        self._careful_undo.after_no_step()
+        if passes == 1:
+            self.unseen.search()
+            self._careful_undo.after_no_step(self._with_unseen())
 
     @contextmanager
     def taken_back(self) -> Iterator[None]:
@@ -206,6 +208,7 @@ class Remembered:
 
     def release(self) -> None:
         """Let the script free them."""
+        self.unseen.release()
         vars(self).update(vars(Remembered()))
 
     def _treatment(self, variable: Variable, tensor: Any) -> Treatment:

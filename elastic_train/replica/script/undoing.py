@@ -159,7 +159,8 @@ class CarefulUndo:
         """As those two, from when ``run.step`` returned false."""
         self._variables: Collection[Variable] = ()
         self._guards: list[Variable] = []
-        self._usual: set[_Place] = {(each,) for each in sums}
+        self._sums: set[_Place] = {(each,) for each in sums}
+        self._usual: set[_Place] = set()
         self._has_kept_batch = self._has_new_variables = False
         self._last_increments: dict[_Place, float] = {}
         """Of all numbers that the last batch without a guard has changed before its step."""
@@ -190,19 +191,21 @@ class CarefulUndo:
         else:
             self._note_increments(are_certain=False)
 
-    def after_no_step(self) -> None:
+    def after_no_step(self, variables: Collection[Variable]) -> None:
         """Call it when ``run.step`` returns false."""
-        self._after_step = Undo(self._variables, self._rules), Undo(self._guards)
+        self._after_step = Undo(variables, self._rules), Undo(self._guards)
 
     def end_batch(self, variables: Collection[Variable], *, takes_back: bool) -> None:
         """The ``variables`` may be more by now."""
         changed = self._undo.changed() | (self._usual if self._has_kept_batch else set())
         self._has_new_variables = len(variables) > len(self._variables)
-        is_usual = _are_among(changed, self._usual) and not (self._has_new_variables or self._of_guards.changed())
+        usual = self._usual | self._sums
+        is_usual = _are_among(changed, usual) and not (self._has_new_variables or self._of_guards.changed())
         since_step, guards_since_step = self._after_step
+        later = (each for each in since_step.changed() if each[0] in self._variables)
         if takes_back and is_usual and not self._has_kept_batch:
             self._undo.apply()
-        elif takes_back and _are_among(since_step.changed(), self._usual) and not guards_since_step.changed():
+        elif takes_back and _are_among(later, usual) and not guards_since_step.changed():
             since_step.apply()
         self._has_kept_batch, self._usual = takes_back and (self._has_kept_batch or not is_usual), changed
         self._beginnings = self._beginnings if takes_back else {}

@@ -131,11 +131,14 @@ class UnseenChanges:
 
     def end_batch(self, *, takes_back: bool) -> None:
         """``takes_back``: whether the batch is to be undone, for which all its changes must be known."""
-        self._namespaces.release_containers()
+        self._namespaces.release_containers(only_dropped=True)
         # Each export of the state searches too. These are for what is taken back, and to end a run early.
         if (began := runtime.monotonic()) >= self._next_at or takes_back or self._batches.bit_count() == 1:
             self.search()
             self._next_at = began + _TIME_PER_SEARCH * (runtime.monotonic() - began)
+
+    def release(self) -> None:
+        self._namespaces.release_containers(only_dropped=False)
 
     def search(self) -> None:
         for path, names in self._namespaces.changed() if self._batches else ():

@@ -41,8 +41,8 @@ def run_as_launched(tmp_path, monkeypatch):
 @pytest.fixture
 def as_survivor(monkeypatch):
     """With ``accumulate=2``, a step's first batch then stands for one that a survivor has taken over."""
-    end_batch = Remembered.end_batch
-    monkeypatch.setattr(Remembered, "end_batch", lambda self, _: end_batch(self, 1))
+    for method in (Remembered.after_no_step, Remembered.end_batch):
+        monkeypatch.setattr(Remembered, method.__name__, lambda self, _, method=method: method(self, 1))
 
 
 class KilledError(Exception):
