@@ -360,15 +360,17 @@ SETS_UP_AND_RESETS = """
     import torch, elastic_train
     model = torch.nn.Linear(2, 1, bias=False, dtype=torch.float64)
     torch.nn.init.zeros_(model.weight)
-    last, count, bar = -1, 0, None
-    with elastic_train.join(model, torch.optim.SGD(model.parameters(), 1.0)) as run:
+    torch.distributed.init_process_group("gloo")
+    wrapped, last, count, bar = torch.nn.parallel.DistributedDataParallel(model), -1, 0, None
+    with elastic_train.join(wrapped, torch.optim.SGD(model.parameters(), 1.0)) as run:
         for _ in run.batches(range(50), 2):
             if (run.step_number - 1) // 7 != last:
                 last, count, bar = (run.step_number - 1) // 7, 0, slice(1)
-            (loss := -model.weight.sum() * (count + bar.stop)).backward()
+            (loss := -wrapped(torch.ones(2, dtype=torch.float64)).sum() * (count + bar.stop)).backward()
             if run.step(loss):
                 count += 1
-    print(model.weight[0, 0].item())
+    if run.is_first:
+        print(model.weight[0, 0].item())
 """
 
 

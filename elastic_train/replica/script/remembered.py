@@ -84,9 +84,10 @@ class Remembered:
         sums = list(filter(choice.grows_with_batches, sums))
         self._sums = {each.path: each for each in sums if not choice.is_guarded(each)}
         self._plain_sums = [each for each in self._sums.values() if not issubclass(type(each.read()), dict)]
-        self._plain_sums += choice.derived_from(self._plain_sums)
         self._other_sums = [each for each in sums if each not in self._plain_sums]
         """A guard decides on each, or may be among its entries."""
+        self._other_sums += [each for each in choice.derived_from(self._other_sums) if each not in sums]
+        self._plain_sums += [each for each in choice.derived_from(sums) if each not in self._other_sums]
         self.unseen = UnseenChanges(objects, loop, choice.verdicts(), carried)
         self._known_sums, self._roles_of = set(sums), cache(roles_of)
         self._rules = UndoRules(self.unseen.name_of, self._treatment)

@@ -246,6 +246,12 @@ AFTER_EACH_BATCH = {
         "n += 1",
         "pass",
     ),
+    "what follows from that": (
+        "last = n = weight = 0",
+        f"if {EPOCH} != last: last, n = {EPOCH}, 0\nscale = weight",
+        "n += 1; weight = n / 2",
+        "pass",
+    ),
     "a logger for each epoch": (
         METRIC_LOGGER,
         "pass",
