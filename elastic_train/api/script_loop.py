@@ -372,10 +372,6 @@ class ScriptLoop:
                 if self._steps.end is not None:
                     return
                 lacks_set_up = self._lacks_set_up()
-            if lacks_set_up:
-                yield from self._set_up(parts)
-            with self._on_host():
-                parts.begin_pass(self.step_number, self._pass.micro_batch if self._pass else None)
                 if self._data and trainer and (is_first or self.step_number % _RELEASE_STEPS == 0):
                     self._data.release(trainer.first_untrained())
             if self._pass is not None:
@@ -390,6 +386,10 @@ class ScriptLoop:
                     self._data.keep_up(self._trained_places())
             if is_first:
                 self._agree_on_epoch()
+            if lacks_set_up:
+                yield from self._set_up(parts, copy.deepcopy(read))
+            with self._on_host():
+                parts.begin_pass(self.step_number, self._pass.micro_batch if self._pass else None)
             self._seed_pass()
             is_first = False
             yield from self._lend(read)
@@ -400,23 +400,17 @@ class ScriptLoop:
         has_loaded, remembered.has_loaded = remembered.has_loaded, False
         return has_loaded and self._group.any(remembered.switches.are_behind)
 
-    def _set_up(self, parts: ScriptStep) -> Iterator[Any]:
+    def _set_up(self, parts: ScriptStep, batch: Any) -> Iterator[Any]:
         """Yield a batch that does not count, and load what the script had before it."""
         assert self._state is not None
         remembered, own = self._guards.remembered, (self._steps, self._pass)
-        if self._pass is not None:
-            batch = self._read(self._pass.batches[0])
-        else:
-            assert self._trainer is not None, "alone, each step has passes"
-            batch = self._read_first(self._trainer.loader)
-        self._agree_on_epoch()
         with self._on_host():
             # It may step the schedules up to this step.
             parts.begin_pass(self.step_number, None)
             state, groups = self._state.export(), copy.deepcopy(parts.optimizers.export_groups())
         self._is_warming_up, self._steps, self._pass = True, Steps(_no_passes()), None
         next(passes := iter(self._steps))
-        with remembered.switches.catching_up():
+        with remembered.switches.catching_up(), remembered.without_logs():
             yield from self._lend(batch)
         next(passes)
         self._is_warming_up, (self._steps, self._pass) = False, own

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import ast
+import builtins
 import csv
 import gc
 import io
 import os
 import re
+import threading
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import PosixPath
 from typing import IO, Any
 
@@ -29,6 +32,38 @@ def file_of(value: Any) -> IO[Any] | None:
         return None
     file: IO[Any] = value
     return file if isinstance(name := getattr(file, "name", None), str) and os.path.isfile(name) else None
+
+
+@contextmanager
+def muted(files: Iterable[IO[Any]]) -> Iterator[None]:
+    """Drop what this thread adds to these files, and to those that it opens with "a". They stay usable afterwards."""
+    real_open, thread = io.open, threading.get_ident()
+    with ExitStack() as undo, real_open(os.devnull, "wb") as nowhere:
+
+        def mute(file: IO[Any]) -> None:
+            file.flush()
+            undo.callback(_unmute, file, os.dup(file.fileno()))
+            os.dup2(nowhere.fileno(), file.fileno(), inheritable=False)
+
+        def open_muted(path: Any, mode: str = "r", *arguments: Any, **named: Any) -> IO[Any]:
+            file = real_open(path, mode, *arguments, **named)
+            if "a" in mode and threading.get_ident() == thread:
+                mute(file)
+            return file
+
+        for each in (file for file in files if not file.closed):
+            mute(each)
+        for module in (io, builtins):
+            undo.callback(setattr, module, "open", vars(module)["open"])
+            vars(module)["open"] = open_muted
+        yield
+
+
+def _unmute(file: IO[Any], descriptor: int) -> None:
+    if not file.closed:
+        file.flush()
+        os.dup2(descriptor, file.fileno(), inheritable=False)
+    os.close(descriptor)
 
 
 def emptied_name(file: IO[Any]) -> str:

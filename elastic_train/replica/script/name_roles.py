@@ -111,7 +111,10 @@ def _roles_by_test(test: ast.expr, block: Sequence[ast.AST]) -> Iterator[tuple[a
     calls = [each.func for each in block if isinstance(each, ast.Call)]
     objects = [each.value for each in calls if isinstance(each, ast.Attribute)]
     changed = set(map(name_of, [*filter(_is_assigned, block), *objects]))
-    sets_up = any(configures(name) or name in _STARTING for name in map(name_of, calls))
+    names = set(map(name_of, calls))
+    # Both together are those around an evaluation.
+    names -= {"train", "eval"} if {"train", "eval"} <= names else set()
+    sets_up = any(configures(name) or name in _STARTING for name in names)
     assigned = dict(pair for line in block for pair in assigned_by(line))
     counts = {name for name, value in assigned.items() if type(getattr(value, "value", None)) is int}
     for part in ast.walk(test):

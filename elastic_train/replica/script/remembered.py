@@ -10,9 +10,9 @@ import ast
 import inspect
 import math
 import os
-from collections import deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import cache
 from itertools import filterfalse, islice
 from typing import Any
@@ -34,6 +34,7 @@ from elastic_train.replica.script.dependence import (
     without_set_up,
 )
 from elastic_train.replica.script.liveness import is_variable_live, line_of, lines_around, loops_after
+from elastic_train.replica.script.log_files import muted
 from elastic_train.replica.script.marks import digest_of
 from elastic_train.replica.script.name_roles import NameRole, roles_of
 from elastic_train.replica.script.round_walk import follow_round
@@ -75,6 +76,10 @@ class Remembered:
             raise ConfigError(refusal)
         self._variables = {each.path: each for each in (*choice.needed, *choice.wanted) if not choice.travels(each)}
         self._needs = {each.path: f"`{each.path}` ({choice.line(each)}) for {to}" for each, to in choice.needed.items()}
+        self._later_needs = {
+            each.path: f"`{each.path}` for {to}" for each, to in choice.read_later.items() if _trains(to)
+        }
+        """Of those that travel only while they are plain, as a defaultdict seems to be even if it has a lambda."""
         self._counts = {each.path for each, to in choice.needed.items() if _trains(to) and choice.only_counts(each)}
         self._histories = {each.path for each in choice.histories}
         self._printed = {each.path for each in choice.histories if not choice.is_among(each, loop.written)}
@@ -95,7 +100,8 @@ class Remembered:
         self._guards = choice.guards()
         own = [each for each in choice.guards() if each.path not in self._variables and choice.may_switch(each)]
         self._switches = {each.path: each for each in own}
-        self._resets = any(each.path in self._variables for switch in own for each in choice.controlled_by(switch))
+        reset = (each for switch in own for each in choice.controlled_by(switch))
+        self._resets = any(each.path in self._variables or choice.travels(each) for each in reset)
         self.switches = Switches()
         self.has_loaded = False
         """The script's loop takes it back, once it has looked at the ``switches``."""
@@ -150,13 +156,20 @@ class Remembered:
 
     def why_not_carried(self, path: str, kind: str) -> str:
         """Return the problem with one that is or has a value of that kind; empty if the run can do without."""
-        if not (need := self._needs.get(path) or self.unseen.need(path)) or path in self._printed:
+        need = (
+            self._needs.get(path) or self.unseen.need(path) or (kind == "defaultdict" and self._later_needs.get(path))
+        )
+        if not need or path in self._printed:
             return ""
         other = "append each entry to a file" if path in self._histories else "make that object before the loop"
         return (
             f"a restarted replica needs the script's {need}, but cannot get this {kind}: keep only plain "
             f"tensors, arrays, numbers and strings, in lists or dicts, or {other}"
         )
+
+    def without_logs(self) -> AbstractContextManager[None]:
+        """Return a context for a batch that is discarded."""
+        return muted(self._files)
 
     def begin_batch(self) -> None:
         self.unseen.begin_batch()
@@ -240,7 +253,7 @@ class _Choice:
         """With what depends on each."""
         self._uses: dict[Variable, str] = {}
         """Likewise, of all variables that the result depends on, also of those that the walk has seen no change of."""
-        self._read_later: dict[Variable, str] = {}
+        self.read_later: dict[Variable, str] = {}
         """Likewise, of those that one step assigns and a later one reads."""
         self._seen: set[tuple[Variable, bool, bool]] = set()
         self._drawn: set[tuple[str, NextElement]] = set()
@@ -268,7 +281,13 @@ class _Choice:
                 if self._is_missed(other, variable):
                     self.needed.setdefault(other, what)
         saved = [each for each in self._changes if each in loop.beside_weights and self.only_counts(each)]
-        wanted = [*self._read_later, *(each for each in saved if not any(self.controlled_by(each)))]
+        wanted = [*self.read_later, *(each for each in saved if not any(self.controlled_by(each)))]
+        # A discarded batch makes no step, so such a block could not run for one.
+        wanted += [
+            each
+            for each in self.guards()
+            if self._follows_step(each) and each in self._changes and self.may_switch(each)
+        ]
         wanted += [each for lead in leading for each in (lead, *self._companions(lead), *self._sums_with(lead))]
         self.wanted = list(filter(_is_live, dict.fromkeys(wanted)))
         """Those that travel while they are plain, and otherwise are likely to be a cache."""
@@ -280,6 +299,14 @@ class _Choice:
                 "when the first fails: write `if run.is_first:` in the loop"
             )
         yield from self._refusals_of_saves()
+        for switch in (each for each in self.guards() if self._follows_step(each) and self._is_switch(each)):
+            for count in filter(self._adds_up, self.controlled_by(switch)):
+                if count in self.needed or count in self._uses:
+                    yield (
+                        f"the script resets `{count.path}` after its step, in the block that changes `{switch.path}` "
+                        f"({self.line(switch)}). A restarted replica must run that block again for what else it sets "
+                        "up: move the block before the loss, or give the reset a test and a variable of its own"
+                    )
         for each in self._loop.emptied:
             yield (
                 f'the script\'s loop adds to {each}, which each restart would empty: open it only with "a", and write '
@@ -290,7 +317,7 @@ class _Choice:
                 f"the script draws from `{drawn.name}` ({drawn.line}) for {what}, and that begins anew with each "
                 "restart: choose the element by run.step_number, or make it a part of the samples of run.batches"
             )
-        for variable, what in self._read_later.items():
+        for variable, what in self.read_later.items():
             is_at_moments = all(map(_may_be_missed, self._changes[variable]))
             is_object = not (_is_unset(variable) or _is_plain(variable.read()) or self.travels(variable))
             if _trains(what) and is_at_moments and is_object and _is_live(variable):
@@ -343,7 +370,7 @@ class _Choice:
 
     def derived_from(self, sums: Collection[Variable]) -> list[Variable]:
         """Return those that a batch computes from the sums for the next."""
-        later = (each for each in self._read_later if each not in sums and not self.is_guarded(each))
+        later = (each for each in self.read_later if each not in sums and not self.is_guarded(each))
         return [each for each in later if all(_variables_in(change.data) & {*sums} for change in self._changes[each])]
 
     def verdicts(self) -> Verdicts:
@@ -424,7 +451,7 @@ class _Choice:
             if adds_up or (is_guard and not self._is_lazy(variable) and (matters or self._is_latch(variable))):
                 self.needed.setdefault(variable, what)
             elif not is_guard or not (type(variable.read()) is dict or any(self.controlled_by(variable))):
-                self._read_later.setdefault(variable, what)
+                self.read_later.setdefault(variable, what)
             for change in self._changes[variable]:
                 self._follow(change.data, what, lasts=lasts)
                 self._follow(without_set_up(change.conditions, variable, change.data), what, lasts=lasts or adds_up)
@@ -528,6 +555,9 @@ class _Choice:
     def _sets_up(self, variable: Variable) -> bool:
         """Return whether a restarted script that had it would not make something, or not configure the model."""
         return any(map(_is_unset, self._companions(variable))) or variable in _variables_in(self._loop.configuring)
+
+    def _follows_step(self, variable: Variable) -> bool:
+        return all(Origin.STEPPED in each.conditions for each in self._loop.changes[variable])
 
     def _is_reset_factor(self, variable: Variable) -> bool:
         """Unlike for a count, its value after a reset does not tell what the reset has made of it."""
@@ -675,8 +705,8 @@ def _is_unset(variable: Variable) -> bool:
 
 def _is_plain(value: Any, depth: int = 3) -> bool:
     """A list of tensors is not, as it may be a large cache."""
-    if type(value) in (dict, list, tuple) and depth:
-        entries = list(islice(value.values() if type(value) is dict else value, _LOOKED_AT))
+    if type(value) in (dict, defaultdict, Counter, OrderedDict, list, tuple) and depth:
+        entries = list(islice(value.values() if isinstance(value, dict) else value, _LOOKED_AT))
         has_tensors = type(value) is list and any(type(each) in (torch.Tensor, np.ndarray) for each in entries)
         return not has_tensors and all(_is_plain(each, depth - 1) for each in entries)
     return type(value) in _PLAIN

@@ -274,7 +274,9 @@ class _Walk(StatementWalk):
             sources |= {Origin.CLOCK}
         if any(each.is_part for each in values):
             sources |= {Origin.MEASURE}
-        if configures(name):
+        # As around an evaluation. The first step after a restart would not have it either.
+        is_passing = name in ("train", "eval") and not given and Origin.STEPPED in self._conditions
+        if configures(name) and not is_passing:
             self._round.configuring |= self._conditions
         if name in OF_LAYOUT:
             sources -= {Origin.MEASURE}

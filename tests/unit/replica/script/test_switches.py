@@ -1,7 +1,10 @@
 """A block that sets up each epoch runs again after a restart, and still resets its counts only once."""
 
+import sys
+
 import pytest
 
+from elastic_train.config import ConfigError
 from tests.support.restarted_scripts import CALLBACK, METER, RESTART, lines
 
 EPOCH = "(run.step_number - 1) // 4"
@@ -14,6 +17,14 @@ BLOCKS = {
         METER + "last, meter = None, Meter()",
         f"if {EPOCH} != last: last = {EPOCH}; model.train(last < 1); meter.total = 0\n"
         "scale = meter.add(1) + vars(model)['training']",
+    ),
+    "a count in the state": (
+        "last, bar = -1, None; own = state['own'] = {'n': 0}",
+        f"if {EPOCH} != last: last, bar, own['n'] = {EPOCH}, slice(2), 0\nown['n'] += 1; scale = own['n'] * bar.stop",
+    ),
+    "a batch that is changed in place": (
+        "last, n, bar = -1, 0, None",
+        f"if {EPOCH} != last: last, n, bar = {EPOCH}, 0, slice(2)\nn += 1; _ *= 2; scale = n * bar.stop + _.sum()",
     ),
     "a hidden reset": (
         CALLBACK.format("self.n = x * (self.n + 1)") + "last, bar = -1, None",
@@ -36,3 +47,35 @@ def test_a_restart_changes_nothing(kind, restart, result_of):
     text = lines(before, top=top)
 
     assert result_of(text, restart=restart) == result_of(text)
+
+
+@pytest.mark.parametrize("restart", [RESTART, 8], ids=["within an epoch", "at its end"])
+@pytest.mark.parametrize(
+    "row", ["print(n, file=log)", "with (out.parent / 'log').open('a') as own: print(n, file=own)"]
+)
+def test_the_discarded_batch_adds_nothing_to_a_log(row, restart, result_of, tmp_path, monkeypatch):
+    top = (
+        f"if {EPOCH} != last:\n    {row}\n    last, n, bar = {EPOCH}, 0, slice(2)\nn += 1; scale = n * bar.stop\n{row}"
+    )
+    with (tmp_path / "log").open("a", buffering=1) as log:
+        monkeypatch.setattr(sys, "log", log, raising=False)
+        result_of(lines("last, n, bar, log = -1, 0, None, sys.log", top=top), restart=restart)
+
+    assert (tmp_path / "log").read_text().split() == list("0" + "12344" * 2 + "1234")
+
+
+def test_a_block_after_the_step_that_evaluates_and_resets_runs_once_in_an_epoch(result_of):
+    body = (
+        "total += step\nif step // 5 != last:\n"
+        "    last = step // 5; model.eval(); model.train(); torch.save(total, out / f'{last}'); total = 0"
+    )
+    text = lines("last = total = 0", body)
+
+    assert result_of(text, restart=7) == result_of(text)
+
+
+def test_one_that_also_sets_up_is_refused(result_of):
+    body = "if step // 5 != last: last, n, bar = step // 5, 0, slice(2)\nn += 1; use(bar.stop)"
+
+    with pytest.raises(ConfigError, match=r"resets `n` after its step, in the block that changes `last`"):
+        result_of(lines("last, n, bar = -1, 0, None", body, top="scale = n"))
