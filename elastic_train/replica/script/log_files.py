@@ -9,12 +9,12 @@ import gc
 import io
 import os
 import re
-import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import PosixPath
 from typing import IO, Any
 
+from elastic_train import runtime
 from elastic_train.replica.script.running_source import having
 from elastic_train.replica.script.source_walk import name_of
 from elastic_train.replica.script.variables import attributes_of, script_frames
@@ -37,7 +37,7 @@ def file_of(value: Any) -> IO[Any] | None:
 @contextmanager
 def muted(files: Iterable[IO[Any]]) -> Iterator[None]:
     """Drop what this thread adds to these files, and to those that it opens with "a". They stay usable afterwards."""
-    real_open, thread = io.open, threading.get_ident()
+    real_open, thread = io.open, runtime.current_thread()
     with ExitStack() as undo, real_open(os.devnull, "wb") as nowhere:
 
         def mute(file: IO[Any]) -> None:
@@ -47,7 +47,8 @@ def muted(files: Iterable[IO[Any]]) -> Iterator[None]:
 
         def open_muted(path: Any, mode: str = "r", *arguments: Any, **named: Any) -> IO[Any]:
             file = real_open(path, mode, *arguments, **named)
-            if "a" in mode and threading.get_ident() == thread:
+            # A module that is imported now may keep this function.
+            if "a" in mode and runtime.current_thread() is thread and not nowhere.closed:
                 mute(file)
             return file
 

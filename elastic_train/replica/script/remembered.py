@@ -10,7 +10,7 @@ import ast
 import inspect
 import math
 import os
-from collections import Counter, OrderedDict, defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from functools import cache
@@ -705,7 +705,7 @@ def _is_unset(variable: Variable) -> bool:
 
 def _is_plain(value: Any, depth: int = 3) -> bool:
     """A list of tensors is not, as it may be a large cache."""
-    if type(value) in (dict, defaultdict, Counter, OrderedDict, list, tuple) and depth:
+    if type(value) in (dict, defaultdict, Counter, list, tuple) and depth:
         entries = list(islice(value.values() if isinstance(value, dict) else value, _LOOKED_AT))
         has_tensors = type(value) is list and any(type(each) in (torch.Tensor, np.ndarray) for each in entries)
         return not has_tensors and all(_is_plain(each, depth - 1) for each in entries)
