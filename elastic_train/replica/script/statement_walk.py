@@ -171,6 +171,8 @@ class StatementWalk(ABC):
         for variable in {each for end in ends for each, value in end.items() if before.get(each) is not value}:
             values = [end.get(variable) or self._first_value(variable) for end in ends]
             merged = any_of(values)
+            # Whichever object it has, a later change in place is one of this variable.
+            merged = merged._replace(variable=merged.variable or (variable if variable in merged.sources else None))
             tests = without_set_up(sources, variable, merged.sources) if variable in merged.sources else sources
             before[variable] = merged._replace(sources=merged.sources | tests) if len(ends) > 1 else merged
         return bool(ends)

@@ -367,6 +367,12 @@ CARRIED = {
         "if step == 3: phase = 'late'",
         top="scale = getattr(own, f'of_{phase}')()",
     ),
+    "a list that begins anew at times": lines(
+        "kept = []", "if step % 4 == 1: kept = []\nkept.append(step)", top="scale = 1 + sum(kept)"
+    ),
+    "a dict that the loop makes": lines(
+        "own = {}", top="if not own: own = collections.Counter()\nown[run.step_number % 2] += 1; scale = own[0]"
+    ),
     "a total": lines("total = 0", "total += step", after="results.append(total)"),
     "the last measure": lines("last = None", "if step % 99 == 5: last = measure()", after="results.append(last)"),
 }

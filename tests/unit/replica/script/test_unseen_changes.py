@@ -407,11 +407,12 @@ def test_a_generator_without_a_seed_keeps_its_own_numbers(result_of):
             "own = {}",
             "if not own: own = collections.defaultdict(lambda: 0)\nown[run.step_number] += 1; scale = len(own)",
         ),
+        ("own = {}", "if not own: own = collections.defaultdict(lambda: 0)\nscale = own[0]; own[0] = measure()"),
     ],
-    ids=["a module", "for a file", "with what cannot be carried", "with a lambda"],
+    ids=["a module", "for a file", "with what cannot be carried", "with a lambda", "that only assigns"],
 )
 def test_an_object_that_the_loop_makes_and_that_cannot_be_carried_ends_the_run(before, top, result_of):
-    with pytest.raises(ConfigError, match=r"needs the script's `own` for .*make that object before the loop"):
+    with pytest.raises(ConfigError, match=r"needs the script's `own` (\(.*\) )?for .*make that object before the loop"):
         result_of(lines(before, top=top))
 
 
