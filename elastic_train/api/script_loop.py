@@ -5,8 +5,8 @@ from __future__ import annotations
 import copy
 import math
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, closing, nullcontext
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, closing, nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -387,7 +387,7 @@ class ScriptLoop:
             if is_first:
                 self._agree_on_epoch()
             if lacks_set_up:
-                yield from self._set_up(parts, copy.deepcopy(read))
+                read = yield from self._set_up(parts, read)
             with self._on_host():
                 parts.begin_pass(self.step_number, self._pass.micro_batch if self._pass else None)
             self._seed_pass()
@@ -400,8 +400,12 @@ class ScriptLoop:
         has_loaded, remembered.has_loaded = remembered.has_loaded, False
         return has_loaded and self._group.any(remembered.switches.are_behind)
 
-    def _set_up(self, parts: ScriptStep, batch: Any) -> Iterator[Any]:
-        """Yield a batch that does not count, and load what the script had before it."""
+    def _set_up(self, parts: ScriptStep, batch: Any) -> Generator[Any, None, Any]:
+        """Yield a copy of the batch, which does not count, and load what the script had before it. Return the batch."""
+        lent = batch
+        # A batch may have a graph, or a handle.
+        with suppress(Exception):
+            lent = copy.deepcopy(batch)
         assert self._state is not None
         remembered, own = self._guards.remembered, (self._steps, self._pass)
         with self._on_host():
@@ -411,13 +415,16 @@ class ScriptLoop:
         self._is_warming_up, self._steps, self._pass = True, Steps(_no_passes()), None
         next(passes := iter(self._steps))
         with remembered.switches.catching_up(), remembered.without_logs():
-            yield from self._lend(batch)
+            yield from self._lend(lent)
         next(passes)
         self._is_warming_up, (self._steps, self._pass) = False, own
         with self._on_host():
             self._state.load(state, without=["run"])
             parts.optimizers.load_groups(groups)
         remembered.has_loaded = False
+        # Within an epoch, what the script has set up may act on the reading. At its beginning that comes first.
+        is_stale = lent is batch or not remembered.switches.are_behind
+        return self._read(self._pass.batches[0]) if is_stale and self._pass is not None else batch
 
     def _lend(self, batch: Any) -> Iterator[Any]:
         tell_accelerate(ends_step=True)

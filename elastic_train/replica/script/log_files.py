@@ -9,9 +9,11 @@ import gc
 import io
 import os
 import re
+import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from pathlib import PosixPath
+from functools import partial
+from pathlib import Path, PosixPath
 from typing import IO, Any
 
 from elastic_train import runtime
@@ -37,34 +39,56 @@ def file_of(value: Any) -> IO[Any] | None:
 @contextmanager
 def muted(files: Iterable[IO[Any]]) -> Iterator[None]:
     """Drop what this thread adds to these files, and to those that it opens with "a". They stay usable afterwards."""
-    real_open, thread = io.open, runtime.current_thread()
-    with ExitStack() as undo, real_open(os.devnull, "wb") as nowhere:
+    real_open, thread, is_over = io.open, runtime.current_thread(), runtime.Event()
 
-        def mute(file: IO[Any]) -> None:
-            file.flush()
-            undo.callback(_unmute, file, os.dup(file.fileno()))
-            os.dup2(nowhere.fileno(), file.fileno(), inheritable=False)
+    def open_muted(file: Any, mode: str = "r", *arguments: Any, **named: Any) -> IO[Any]:
+        # A module that is imported now may keep this function.
+        if "a" not in mode or isinstance(file, int) or runtime.current_thread() is not thread or is_over.is_set():
+            return real_open(file, mode, *arguments, **named)
+        if os.path.exists(file):
+            return undo.enter_context(_diverted(real_open(file, mode, *arguments, **named)))
+        # The script may write a first line only if the file is not there, so it must not appear.
+        return undo.enter_context(_postponed(partial(real_open, file, mode, *arguments, **named)))
 
-        def open_muted(path: Any, mode: str = "r", *arguments: Any, **named: Any) -> IO[Any]:
-            file = real_open(path, mode, *arguments, **named)
-            # A module that is imported now may keep this function.
-            if "a" in mode and runtime.current_thread() is thread and not nowhere.closed:
-                mute(file)
-            return file
-
+    with ExitStack() as undo:
+        undo.callback(is_over.set)
         for each in (file for file in files if not file.closed):
-            mute(each)
+            undo.enter_context(_diverted(each))
         for module in (io, builtins):
             undo.callback(setattr, module, "open", vars(module)["open"])
             vars(module)["open"] = open_muted
         yield
 
 
-def _unmute(file: IO[Any], descriptor: int) -> None:
-    if not file.closed:
-        file.flush()
-        os.dup2(descriptor, file.fileno(), inheritable=False)
-    os.close(descriptor)
+@contextmanager
+def _diverted(file: IO[Any]) -> Iterator[IO[Any]]:
+    """Let it write to a temporary file, which the script can also sync and read."""
+    file.flush()
+    with tempfile.TemporaryFile() as stand_in, io.FileIO(os.dup(file.fileno()), "a") as real:
+        if file.readable():
+            stand_in.write(Path(file.name).read_bytes())
+            stand_in.flush()
+        os.dup2(stand_in.fileno(), file.fileno(), inheritable=False)
+        try:
+            yield file
+        finally:
+            if not file.closed:
+                file.flush()
+                os.dup2(real.fileno(), file.fileno(), inheritable=False)
+
+
+@contextmanager
+def _postponed(open_file: Callable[..., IO[Any]]) -> Iterator[IO[Any]]:
+    """Create it only at the end, and only if it is still open. The script has then set it up, with its first line."""
+    with tempfile.TemporaryFile() as stand_in:
+        file = open_file(opener=lambda *_: os.dup(stand_in.fileno()))
+        yield file
+        if not file.closed:
+            file.flush()
+            stand_in.seek(0)
+            with io.FileIO(file.name, "a+") as real:
+                real.write(stand_in.read())
+                os.dup2(real.fileno(), file.fileno(), inheritable=False)
 
 
 def emptied_name(file: IO[Any]) -> str:

@@ -112,8 +112,8 @@ def _roles_by_test(test: ast.expr, block: Sequence[ast.AST]) -> Iterator[tuple[a
     objects = [each.value for each in calls if isinstance(each, ast.Attribute)]
     changed = set(map(name_of, [*filter(_is_assigned, block), *objects]))
     names = set(map(name_of, calls))
-    # Both together are those around an evaluation.
-    names -= {"train", "eval"} if {"train", "eval"} <= names else set()
+    # Both together are those around an evaluation, which also moves batches and writes a log.
+    names -= {"train", "eval", "to", "open", "set_postfix", "set_description"} if {"train", "eval"} <= names else set()
     sets_up = any(configures(name) or name in _STARTING for name in names)
     assigned = dict(pair for line in block for pair in assigned_by(line))
     counts = {name for name, value in assigned.items() if type(getattr(value, "value", None)) is int}

@@ -283,11 +283,8 @@ class _Choice:
         saved = [each for each in self._changes if each in loop.beside_weights and self.only_counts(each)]
         wanted = [*self.read_later, *(each for each in saved if not any(self.controlled_by(each)))]
         # A discarded batch makes no step, so such a block could not run for one.
-        wanted += [
-            each
-            for each in self.guards()
-            if self._follows_step(each) and each in self._changes and self.may_switch(each)
-        ]
+        later = (each for each in self.guards() if self._follows_step(each) and each in self._changes)
+        wanted += [each for each in later if self.may_switch(each) and not self._only_starts(each)]
         wanted += [each for lead in leading for each in (lead, *self._companions(lead), *self._sums_with(lead))]
         self.wanted = list(filter(_is_live, dict.fromkeys(wanted)))
         """Those that travel while they are plain, and otherwise are likely to be a cache."""
@@ -512,6 +509,8 @@ class _Choice:
         if any(variable in each.data and Origin.STEP not in each.conditions for each in self._loop.changes[variable]):
             return False
         made = (each for each in self.controlled_by(variable) if _is_unset(each) or not _is_plain(each.read()))
+        # A library's own, such as a bar's last text, are nothing that a later line needs.
+        made = (each for each in made if not (self._follows_step(variable) and self._is_of_library(each)))
         return variable in _variables_in(self._loop.configuring) or any(map(_is_live, made))
 
     def _is_record(self, variable: Variable) -> bool:
@@ -555,6 +554,10 @@ class _Choice:
     def _sets_up(self, variable: Variable) -> bool:
         """Return whether a restarted script that had it would not make something, or not configure the model."""
         return any(map(_is_unset, self._companions(variable))) or variable in _variables_in(self._loop.configuring)
+
+    def _only_starts(self, guard: Variable) -> bool:
+        """As one under which the script calls ``init()``, and resets nothing."""
+        return NameRole.OF_PROCESS in roles_of(guard) and not any(map(self._adds_up, self.controlled_by(guard)))
 
     def _follows_step(self, variable: Variable) -> bool:
         return all(Origin.STEPPED in each.conditions for each in self._loop.changes[variable])

@@ -274,8 +274,7 @@ class _Walk(StatementWalk):
             sources |= {Origin.CLOCK}
         if any(each.is_part for each in values):
             sources |= {Origin.MEASURE}
-        # As around an evaluation. The first step after a restart would not have it either.
-        is_passing = name in ("train", "eval") and not given and Origin.STEPPED in self._conditions
+        is_passing = Origin.STEPPED in self._conditions and (self._is_in_library or _is_passing(name, receiver, given))
         if configures(name) and not is_passing:
             self._round.configuring |= self._conditions
         if name in OF_LAYOUT:
@@ -324,6 +323,7 @@ class _Walk(StatementWalk):
             # In the loop a mean of the last entries, say, is only a line of a log.
             used = (each for each in sources_of(values) if isinstance(each, Variable))
             self._round.written.update(used if self._is_after_loop else whole_variables(values[1:]))
+        if (name_of(call.func).startswith(_WRITING) and not is_printed) or _prints_to_file(call):
             self._round.logged.update(each for each in sources_of(values[1:]) if isinstance(each, Variable))
         self._round.files.update(files)
         self._rewritten.update(files if name_of(call.func) in ("seek", "truncate") else ())
@@ -421,6 +421,19 @@ class _WalkBefore(_Walk):
     def _argument(self, node: ast.expr) -> Traced:
         text = path_text(node, lambda each: self._value(each).known)
         return Traced(known=text) if text else self._value(node)
+
+
+def _is_passing(name: str, receiver: Traced | None, given: Sequence[Traced]) -> bool:
+    """Return whether a call belongs to an evaluation or a log, as ``model.eval()`` and ``x.to(device)`` do."""
+    if name in ("train", "eval"):
+        return not given
+    is_of_model = receiver is None or receiver.is_part or issubclass(type(receiver.known), torch.nn.Module)
+    return not is_of_model and (name == "to" or name.startswith("set_"))
+
+
+def _prints_to_file(call: ast.Call) -> bool:
+    files = (each.value for each in call.keywords if each.arg == "file")
+    return name_of(call.func) == "print" and any(name_of(each) not in ("stdout", "stderr") for each in files)
 
 
 def _is_running(value: Any) -> bool:

@@ -1,11 +1,13 @@
 """A block that sets up each epoch runs again after a restart, and still resets its counts only once."""
 
 import sys
+from contextlib import ExitStack
 
 import pytest
 
 from elastic_train.config import ConfigError
-from tests.support.restarted_scripts import CALLBACK, METER, RESTART, lines
+from elastic_train.replica.script.log_files import muted
+from tests.support.restarted_scripts import BATCHES, CALLBACK, METER, RESTART, lines
 
 EPOCH = "(run.step_number - 1) // 4"
 BLOCKS = {
@@ -26,6 +28,11 @@ BLOCKS = {
         "last, n, bar = -1, 0, None",
         f"if {EPOCH} != last: last, n, bar = {EPOCH}, 0, slice(2)\nn += 1; _ *= 2; scale = n * bar.stop + _.sum()",
     ),
+    "a batch with a graph": (
+        "last, n, bar, two = -1, 0, None, torch.tensor(2.0, requires_grad=True)",
+        f"if {EPOCH} != last: last, n, bar = {EPOCH}, 0, slice(2)\nn += 1; scale = n * bar.stop * _",
+        "_ in run.batches(range(50), 2, collate_fn=lambda rows: two * two)",
+    ),
     "a hidden reset": (
         CALLBACK.format("self.n = x * (self.n + 1)") + "last, bar = -1, None",
         f"if {EPOCH} != last: last, bar = {EPOCH}, slice(2); fire(0)\nfire(1); scale = callback.n * bar.stop",
@@ -43,15 +50,20 @@ BLOCKS = {
 @pytest.mark.parametrize("restart", [RESTART, 8], ids=["within an epoch", "at its end"])
 @pytest.mark.parametrize("kind", BLOCKS)
 def test_a_restart_changes_nothing(kind, restart, result_of):
-    before, top = BLOCKS[kind]
-    text = lines(before, top=top)
+    before, top, header = (*BLOCKS[kind], f"_ in {BATCHES}")[:3]
+    text = lines(before, top=top, header=header)
 
     assert result_of(text, restart=restart) == result_of(text)
 
 
 @pytest.mark.parametrize("restart", [RESTART, 8], ids=["within an epoch", "at its end"])
 @pytest.mark.parametrize(
-    "row", ["print(n, file=log)", "with (out.parent / 'log').open('a') as own: print(n, file=own)"]
+    "row",
+    [
+        "print(n, file=log); os.fsync(log.fileno())",
+        "with open(file=out.parent / 'log', mode='a+') as own: own.seek(0); own.read(); print(n, file=own)",
+        "with (out.parent / 'log').open('a') as own: print(n, file=own)",
+    ],
 )
 def test_the_discarded_batch_adds_nothing_to_a_log(row, restart, result_of, tmp_path, monkeypatch):
     top = (
@@ -67,9 +79,10 @@ def test_the_discarded_batch_adds_nothing_to_a_log(row, restart, result_of, tmp_
 def test_a_block_after_the_step_that_evaluates_and_resets_runs_once_in_an_epoch(result_of):
     body = (
         "total += step\nif step // 5 != last:\n"
-        "    last = step // 5; model.eval(); model.train(); torch.save(total, out / f'{last}'); total = 0"
+        "    last = step // 5; model.eval(); _.to(float); model.train(); bar.set_postfix(a=1)\n"
+        "    torch.save(total, out / f'{last}'); total = 0"
     )
-    text = lines("last = total = 0", body)
+    text = lines("last = total = 0; bar = tqdm(disable=True)", body)
 
     assert result_of(text, restart=7) == result_of(text)
 
@@ -79,3 +92,25 @@ def test_one_that_also_sets_up_is_refused(result_of):
 
     with pytest.raises(ConfigError, match=r"resets `n` after its step, in the block that changes `last`"):
         result_of(lines("last, n, bar = -1, 0, None", body, top="scale = n"))
+
+
+def test_the_first_batch_within_an_epoch_is_read_as_the_script_has_set_that_up(result_of):
+    top = f"if {EPOCH} != last: last, n, own.cut = {EPOCH}, 0, slice({EPOCH})\nn += 1; scale = n + _ + own.cut.stop"
+    header = "_ in run.batches(range(50), 2, collate_fn=lambda rows: own.cut.stop)"
+    text = lines("last, n, own = -1, 0, types.SimpleNamespace(cut=slice(9))", top=top, header=header)
+
+    assert result_of(text, restart=RESTART) == result_of(text)
+
+
+@pytest.mark.parametrize("is_kept", [False, True])
+def test_a_file_that_is_begun_while_logs_are_muted_appears_only_if_it_stays_open(is_kept, tmp_path):
+    with ExitStack() as later:
+        with muted([]):
+            file = later.enter_context((tmp_path / "log").open("a"))
+            file.write("first ")
+            if not is_kept:
+                file.close()
+        if is_kept:
+            file.write("second")
+
+    assert [each.read_text() for each in tmp_path.iterdir()] == ["first second"] * is_kept
