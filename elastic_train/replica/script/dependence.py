@@ -78,6 +78,7 @@ class Assignment(NamedTuple):
     is_arithmetic: bool
     line: str
     is_of_library: bool = False
+    is_after_step: bool = False
 
 
 class Effect(NamedTuple):

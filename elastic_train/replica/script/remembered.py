@@ -324,7 +324,7 @@ class _Choice:
                     "`if run.step_number > 100:`"
                 )
         for variable, what in self.needed.items():
-            if _trains(what) and self._is_reset_factor(variable):
+            if _trains(what) and self._is_reset_unknowably(variable):
                 yield (
                     f"the script changes `{variable.path}` for {what} in each batch ({self.line(variable)}), and "
                     "resets it in some. A replica that takes a batch over could not repeat that: change it under "
@@ -562,17 +562,19 @@ class _Choice:
     def _follows_step(self, variable: Variable) -> bool:
         return all(Origin.STEPPED in each.conditions for each in self._loop.changes[variable])
 
-    def _is_reset_factor(self, variable: Variable) -> bool:
-        """Unlike for a count, its value after a reset does not tell what the reset has made of it."""
+    def _is_reset_unknowably(self, variable: Variable) -> bool:
+        """Return whether a reset could not be told from what its batch adds, as it can for a count before the step."""
         changes = [each for each in self._changes.get(variable, ()) if Origin.STEPPED not in each.conditions]
         is_of_batch = any({Origin.MEASURE, Origin.INPUT} & each.data for each in changes)
         grows = any(each.is_arithmetic and variable in each.data and not each.conditions for each in changes)
-        is_reset = any(
-            variable not in each.data
-            and any(map(self.is_guard, _variables_in(each.conditions) & self._loop.changes.keys()))
+        resets = [
+            each
             for each in changes
-        )
-        return type(variable.read()) is float and grows and is_reset and not is_of_batch
+            if variable not in each.data
+            and any(map(self.is_guard, _variables_in(each.conditions) & self._loop.changes.keys()))
+        ]
+        is_float = type(variable.read()) is float
+        return grows and not is_of_batch and any(is_float or each.is_after_step for each in resets)
 
     def _is_total(self, variable: Variable) -> bool:
         """Return whether it is a sum that only the first replica keeps, over the whole run."""

@@ -246,7 +246,9 @@ class StatementWalk(ABC):
         self._values[variable] = value._replace(variable=value.variable or variable)
         if variable.write:
             self._changes += 1
-            change = Assignment(value.sources, self._conditions, is_arithmetic, self._line, self._is_in_library)
+            change = Assignment(
+                value.sources, self._conditions, is_arithmetic, self._line, self._is_in_library, self._has_stepped
+            )
             self._round.changes.setdefault(variable, []).append(change)
 
     def _change_in_place(self, node: ast.expr, old: Traced, sources: Sources, is_arithmetic: bool) -> None:

@@ -625,6 +625,14 @@ REFUSED = {
         lines("last, tau = 0, 1.0", top="if run.epoch != last: last, tau = run.epoch, 1.0\ntau *= 0.5; scale = tau"),
         "changes `tau` for the loss in each batch",
     ),
+    "a count that is reset after each batch's step": (
+        lines(
+            "last = n = 0",
+            top="scale = n",
+            after="        n += 1\n        if run.step_number // 5 != last: last, n = run.step_number // 5, 0",
+        ),
+        "changes `n` for the loss in each batch",
+    ),
     "a cell of pandas": (
         lines("import pandas\nlog = pandas.DataFrame()", "log.loc[step, 'a'] = 1", after="log.to_csv(os.devnull)"),
         "needs the script's `log` .* cannot get this DataFrame",
