@@ -12,7 +12,6 @@ import re
 import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from functools import partial
 from pathlib import Path, PosixPath
 from typing import IO, Any
 
@@ -38,17 +37,14 @@ def file_of(value: Any) -> IO[Any] | None:
 
 @contextmanager
 def muted(files: Iterable[IO[Any]]) -> Iterator[None]:
-    """Drop what this thread adds to these files, and to those that it opens with "a". They stay usable afterwards."""
+    """Drop what this thread adds to these files, and to others that exist and that it opens with "a"."""
     real_open, thread, is_over = io.open, runtime.current_thread(), runtime.Event()
 
     def open_muted(file: Any, mode: str = "r", *arguments: Any, **named: Any) -> IO[Any]:
-        # A module that is imported now may keep this function.
-        if "a" not in mode or isinstance(file, int) or runtime.current_thread() is not thread or is_over.is_set():
-            return real_open(file, mode, *arguments, **named)
-        if os.path.exists(file):
-            return undo.enter_context(_diverted(real_open(file, mode, *arguments, **named)))
-        # The script may write a first line only if the file is not there, so it must not appear.
-        return undo.enter_context(_postponed(partial(real_open, file, mode, *arguments, **named)))
+        # A module that is imported now may keep this function. A new file needs its first line.
+        is_muted = "a" in mode and runtime.current_thread() is thread and not is_over.is_set() and os.path.isfile(file)
+        opened = real_open(file, mode, *arguments, **named)
+        return undo.enter_context(_diverted(opened)) if is_muted and not isinstance(file, int) else opened
 
     with ExitStack() as undo:
         undo.callback(is_over.set)
@@ -74,20 +70,6 @@ def _diverted(file: IO[Any]) -> Iterator[IO[Any]]:
         finally:
             if not file.closed:
                 file.flush()
-                os.dup2(real.fileno(), file.fileno(), inheritable=False)
-
-
-@contextmanager
-def _postponed(open_file: Callable[..., IO[Any]]) -> Iterator[IO[Any]]:
-    """Create it only at the end, and only if it is still open. The script has then set it up, with its first line."""
-    with tempfile.TemporaryFile() as stand_in:
-        file = open_file(opener=lambda *_: os.dup(stand_in.fileno()))
-        yield file
-        if not file.closed:
-            file.flush()
-            stand_in.seek(0)
-            with io.FileIO(file.name, "a+") as real:
-                real.write(stand_in.read())
                 os.dup2(real.fileno(), file.fileno(), inheritable=False)
 
 

@@ -125,6 +125,8 @@ class _Walk(StatementWalk):
         self._running = {(each.f_code.co_filename, each.f_lineno) for each in script_frames(with_trainer=True)}
         """The lines that ask for the batch."""
         self._has_saved = self._is_after_loop = False
+        self._modes: list[tuple[str, int, Sources]] = []
+        """The calls of ``train`` and ``eval``, each with the id of its module and its conditions."""
 
     def note_lines_after(self, loop: Round) -> None:
         """Add what the frame does with the variables once the loop has ended."""
@@ -145,6 +147,10 @@ class _Walk(StatementWalk):
                 self._count_in(each.target)
         self._round.targets, self._round.changes = set(self._round.changes), {}
         self._run(loop.body)
+        trained = {module for name, module, _ in self._modes if name == "train"}
+        for _, module, conditions in self._modes:
+            # It stays in eval mode, so that was no evaluation.
+            self._round.configuring |= frozenset() if module in trained else conditions
         self._values, self._around, self._passed = {}, frozenset([Origin.FIRST]), frozenset()
         self._lines_left = MOST_LINES
         self._enter(Traced(known=evaluate), [], {})
@@ -275,6 +281,8 @@ class _Walk(StatementWalk):
         if any(each.is_part for each in values):
             sources |= {Origin.MEASURE}
         is_passing = Origin.STEPPED in self._conditions and (self._is_in_library or _is_passing(name, receiver, given))
+        if name in ("train", "eval") and receiver and not self._is_in_library:
+            self._modes.append((name, id(receiver.known), self._conditions))
         if configures(name) and not is_passing:
             self._round.configuring |= self._conditions
         if name in OF_LAYOUT:
@@ -428,7 +436,7 @@ def _is_passing(name: str, receiver: Traced | None, given: Sequence[Traced]) -> 
     if name in ("train", "eval"):
         return not given
     is_of_model = receiver is None or receiver.is_part or issubclass(type(receiver.known), torch.nn.Module)
-    return not is_of_model and (name == "to" or name.startswith("set_"))
+    return not is_of_model and (name == "to" or name.startswith(("set_postfix", "set_description")))
 
 
 def _prints_to_file(call: ast.Call) -> bool:

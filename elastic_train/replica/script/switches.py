@@ -2,7 +2,8 @@
 
 A *switch* is a guard such as ``last`` in ``if epoch != last:``, whose block does something that no state has, as to
 open a progress bar. So that block must run again in the middle of an epoch. If it also resets a count, it runs for a
-batch that is discarded, after which the state is loaded once more.
+batch that is discarded, after which the state is loaded once more. That batch has the number of the last step, so the
+script sets up what it had then.
 """
 
 from __future__ import annotations
@@ -30,9 +31,10 @@ class Switches:
 
     @contextmanager
     def catching_up(self) -> Iterator[None]:
-        """Around the discarded batch. One that does not come to the sender's value is due in this step anyway."""
+        """Around the discarded batch. One that does not come to the sender's value is set so that its block runs."""
         before = {each: each.read() for each in self._loaded}
         yield
         for each, value in self._loaded.items():
             if each.write and each.read() != value and before[each] is not MISSING:
-                each.write(before[each])
+                # A joiner's first batch may have been of a later epoch.
+                each.write(min(before[each], value) if type(before[each]) is type(value) else before[each])

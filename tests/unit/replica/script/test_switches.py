@@ -1,12 +1,10 @@
 """A block that sets up each epoch runs again after a restart, and still resets its counts only once."""
 
 import sys
-from contextlib import ExitStack
 
 import pytest
 
 from elastic_train.config import ConfigError
-from elastic_train.replica.script.log_files import muted
 from tests.support.restarted_scripts import BATCHES, CALLBACK, METER, RESTART, lines
 
 EPOCH = "(run.step_number - 1) // 4"
@@ -87,8 +85,9 @@ def test_a_block_after_the_step_that_evaluates_and_resets_runs_once_in_an_epoch(
     assert result_of(text, restart=7) == result_of(text)
 
 
-def test_one_that_also_sets_up_is_refused(result_of):
-    body = "if step // 5 != last: last, n, bar = step // 5, 0, slice(2)\nn += 1; use(bar.stop)"
+@pytest.mark.parametrize("set_up", ["bar = slice(2)", "model.eval()", "torch.set_grad_enabled(True)"])
+def test_one_that_also_sets_up_is_refused(set_up, result_of):
+    body = f"if step // 5 != last: last, n = step // 5, 0; {set_up}\nn += 1; use(bar)"
 
     with pytest.raises(ConfigError, match=r"resets `n` after its step, in the block that changes `last`"):
         result_of(lines("last, n, bar = -1, 0, None", body, top="scale = n"))
@@ -102,15 +101,25 @@ def test_the_first_batch_within_an_epoch_is_read_as_the_script_has_set_that_up(r
     assert result_of(text, restart=RESTART) == result_of(text)
 
 
-@pytest.mark.parametrize("is_kept", [False, True])
-def test_a_file_that_is_begun_while_logs_are_muted_appears_only_if_it_stays_open(is_kept, tmp_path):
-    with ExitStack() as later:
-        with muted([]):
-            file = later.enter_context((tmp_path / "log").open("a"))
-            file.write("first ")
-            if not is_kept:
-                file.close()
-        if is_kept:
-            file.write("second")
+@pytest.mark.parametrize("restart", [RESTART, 8], ids=["within an epoch", "at its end"])
+def test_a_log_for_each_epoch_has_its_first_line_and_each_row_once(restart, result_of, tmp_path):
+    top = (
+        f"if {EPOCH} != last:\n    last, n, bar = {EPOCH}, 0, slice(2)\n    path = out.parent / f'{{last}}.csv'\n"
+        "    with open(path, 'a') as file:\n        if not path.stat().st_size: print('step', file=file)\n"
+        "n += 1; scale = n * bar.stop\nwith open(path, 'a') as file: print(n, file=file)"
+    )
 
-    assert [each.read_text() for each in tmp_path.iterdir()] == ["first second"] * is_kept
+    result_of(lines("last, n, bar = -1, 0, None", top=top), restart=restart)
+
+    assert [each.read_text().split() for each in tmp_path.glob("*.csv")] == [["step", *"1234"]] * 3
+
+
+@pytest.mark.parametrize("test", ["!=", ">"])
+def test_a_joiner_whose_first_batch_was_of_the_next_epoch_still_begins_that(test, result_of):
+    top = f"if {EPOCH} {test} last: last, n, bar = {EPOCH}, 0, slice(2)\nn += 1; scale = n * bar.stop"
+    # The second process finds the first's file, and begins as such a batch would leave it.
+    text = lines(
+        "n, bar = 0, None\nlast, bar = (2, slice(2)) if (out / 'best').exists() else (-1, None)", "save()", top=top
+    )
+
+    assert result_of(text, restart=8) == result_of(text)
