@@ -37,14 +37,20 @@ def file_of(value: Any) -> IO[Any] | None:
 
 @contextmanager
 def muted(files: Iterable[IO[Any]]) -> Iterator[None]:
-    """Drop what this thread adds to these files, and to others that exist and that it opens with "a"."""
+    """Drop what this thread adds to these files, and to those that it opens with "a"."""
     real_open, thread, is_over = io.open, runtime.current_thread(), runtime.Event()
+    new: dict[Path, list[IO[Any]]] = {}
 
     def open_muted(file: Any, mode: str = "r", *arguments: Any, **named: Any) -> IO[Any]:
-        # A module that is imported now may keep this function. A new file needs its first line.
-        is_muted = "a" in mode and runtime.current_thread() is thread and not is_over.is_set() and os.path.isfile(file)
+        # A module that is imported now may keep this function.
+        if "a" not in mode or isinstance(file, int) or runtime.current_thread() is not thread or is_over.is_set():
+            return real_open(file, mode, *arguments, **named)
+        path = Path(os.fsdecode(file)).absolute()
+        if not path.exists():
+            undo.callback(_remove_if_unused, path, new.setdefault(path, []))
         opened = real_open(file, mode, *arguments, **named)
-        return undo.enter_context(_diverted(opened)) if is_muted and not isinstance(file, int) else opened
+        new.get(path, []).append(opened)
+        return undo.enter_context(_diverted(opened, is_new=path in new))
 
     with ExitStack() as undo:
         undo.callback(is_over.set)
@@ -57,8 +63,11 @@ def muted(files: Iterable[IO[Any]]) -> Iterator[None]:
 
 
 @contextmanager
-def _diverted(file: IO[Any]) -> Iterator[IO[Any]]:
-    """Let it write to a temporary file, which the script can also sync and read."""
+def _diverted(file: IO[Any], *, is_new: bool = False) -> Iterator[IO[Any]]:
+    """Let it write to a temporary file, which the script can also sync and read.
+
+    A new one that stays open is set up for good, and keeps its first lines.
+    """
     file.flush()
     with tempfile.TemporaryFile() as stand_in, io.FileIO(os.dup(file.fileno()), "a") as real:
         if file.readable():
@@ -71,6 +80,14 @@ def _diverted(file: IO[Any]) -> Iterator[IO[Any]]:
             if not file.closed:
                 file.flush()
                 os.dup2(real.fileno(), file.fileno(), inheritable=False)
+                stand_in.seek(0)
+                real.write(stand_in.read() if is_new else b"")
+
+
+def _remove_if_unused(path: Path, files: Iterable[IO[Any]]) -> None:
+    """The script may write a first line only if the file is not there."""
+    if all(each.closed for each in files) and path.is_file() and not path.stat().st_size:
+        path.unlink(missing_ok=True)
 
 
 def emptied_name(file: IO[Any]) -> str:

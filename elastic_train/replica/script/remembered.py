@@ -222,6 +222,8 @@ class Remembered:
 
     def release(self) -> None:
         """Let the script free them."""
+        if self.has_loaded:
+            self.switches.take_loaded()
         self.unseen.release()
         vars(self).update(vars(Remembered()))
 

@@ -29,6 +29,12 @@ class Switches:
     def note_loaded(self, switch: Variable, value: Any) -> None:
         self._loaded[switch] = value
 
+    def take_loaded(self) -> None:
+        """For a loop that has ended, whose blocks are not to run again."""
+        for each, value in self._loaded.items():
+            if each.write:
+                each.write(value)
+
     @contextmanager
     def catching_up(self) -> Iterator[None]:
         """Around the discarded batch. One that does not come to the sender's value is set so that its block runs."""

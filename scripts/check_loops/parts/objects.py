@@ -148,6 +148,12 @@ STATE = Group(
             facts="held['totals'] = {str(name): each.total for name, each in (meters | made).items()}",
         ),
         Part(
+            "block_that_sets_up_and_resets",
+            built="period, in_period, window = -1, 0, None",
+            before_pass="if step // 7 != period:\n    period, in_period, window = step // 7, 0, slice(8)",
+            after_step="in_period += 1\nmodel.head.weight.data.mul_(1 - 1 / (window.stop + in_period))",
+        ),
+        Part(
             "growing_history",
             built="""
                 history, by_step = held["history"] = [], {}

@@ -1,11 +1,13 @@
 """A block that sets up each epoch runs again after a restart, and still resets its counts only once."""
 
 import sys
+from contextlib import ExitStack
 
 import pytest
 
 from elastic_train.config import ConfigError
-from tests.support.restarted_scripts import BATCHES, CALLBACK, METER, RESTART, lines
+from elastic_train.replica.script.log_files import muted
+from tests.support.restarted_scripts import BATCHES, CALLBACK, METER, RESTART, STEPS, lines
 
 EPOCH = "(run.step_number - 1) // 4"
 BLOCKS = {
@@ -123,3 +125,24 @@ def test_a_joiner_whose_first_batch_was_of_the_next_epoch_still_begins_that(test
     )
 
     assert result_of(text, restart=8) == result_of(text)
+
+
+@pytest.mark.parametrize("stays_open", [False, True])
+def test_a_file_that_the_discarded_batch_begins_is_kept_only_if_it_stays_open(stays_open, tmp_path):
+    with ExitStack() as later:
+        with muted([]):
+            (tmp_path / "log").open("a").close()
+            file = later.enter_context((tmp_path / "log").open("a"))
+            file.write(f"{(tmp_path / 'log').stat().st_size} ")
+            if not stays_open:
+                file.close()
+        if stays_open:
+            file.write("later")
+
+    assert [each.read_text() for each in tmp_path.iterdir()] == ["0 later"] * stays_open
+
+
+def test_after_a_finished_loop_a_switch_is_as_that_has_left_it(result_of):
+    before, top = BLOCKS["a bar"]
+
+    assert result_of(lines(before, top=top, after="results.extend([last, n])"), restart=STEPS)[2] == [2, 4]
