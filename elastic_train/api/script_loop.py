@@ -401,9 +401,9 @@ class ScriptLoop:
         return has_loaded and self._group.any(remembered.switches.are_behind)
 
     def _set_up(self, parts: ScriptStep, batch: Any) -> Generator[Any, None, Any]:
-        """Yield a copy of the batch as one of the last step, and load what the script had before it.
+        """Yield a copy of the batch, which does not count, and load what the script had before it. Return the batch.
 
-        Return the batch, as it is read with what the script has set up.
+        It has this step's number, so the real one writes over any file that it saves.
         """
         lent = batch
         # A batch may have a graph, or a handle.
@@ -416,19 +416,18 @@ class ScriptLoop:
             parts.begin_pass(self.step_number, None)
             state, groups = self._state.export(), copy.deepcopy(parts.optimizers.export_groups())
         self._is_warming_up, self._steps, self._pass = True, Steps(_no_passes()), None
-        self._fixed_step = max(1, self.step_number - 1)
-        self._agree_on_epoch()
         next(passes := iter(self._steps))
         with remembered.switches.catching_up(), remembered.without_logs():
             yield from self._lend(lent)
         next(passes)
-        self._is_warming_up, self._fixed_step, (self._steps, self._pass) = False, None, own
-        self._agree_on_epoch()
+        self._is_warming_up, (self._steps, self._pass) = False, own
         with self._on_host():
             self._state.load(state, without=["run"])
             parts.optimizers.load_groups(groups)
         remembered.has_loaded = False
-        return batch if self._pass is None else self._read(self._pass.batches[0])
+        # Within an epoch, what the script has set up may act on the reading. At its beginning that comes first.
+        is_stale = lent is batch or not remembered.switches.are_behind
+        return self._read(self._pass.batches[0]) if is_stale and self._pass is not None else batch
 
     def _lend(self, batch: Any) -> Iterator[Any]:
         tell_accelerate(ends_step=True)

@@ -11,7 +11,7 @@ import os
 import re
 import tempfile
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path, PosixPath
 from typing import IO, Any
 
@@ -37,57 +37,71 @@ def file_of(value: Any) -> IO[Any] | None:
 
 @contextmanager
 def muted(files: Iterable[IO[Any]]) -> Iterator[None]:
-    """Drop what this thread adds to these files, and to those that it opens with "a"."""
+    """Drop what this thread writes to these files, and to those that it opens with "a" or "w". None is emptied."""
     real_open, thread, is_over = io.open, runtime.current_thread(), runtime.Event()
-    new: dict[Path, list[IO[Any]]] = {}
+    diversions: dict[Path, _Diversion] = {}
 
     def open_muted(file: Any, mode: str = "r", *arguments: Any, **named: Any) -> IO[Any]:
         # A module that is imported now may keep this function.
-        if "a" not in mode or isinstance(file, int) or runtime.current_thread() is not thread or is_over.is_set():
+        is_own = runtime.current_thread() is thread and not is_over.is_set() and not isinstance(file, int)
+        path = Path(os.fsdecode(file)).absolute() if is_own else Path()
+        writes_anew = "w" in mode and "+" not in mode and path.is_file()
+        if not (is_own and ("a" in mode or writes_anew)):
             return real_open(file, mode, *arguments, **named)
-        path = Path(os.fsdecode(file)).absolute()
-        if not path.exists():
-            undo.callback(_remove_if_unused, path, new.setdefault(path, []))
-        opened = real_open(file, mode, *arguments, **named)
-        new.get(path, []).append(opened)
-        return undo.enter_context(_diverted(opened, is_new=path in new))
+        if path not in diversions:
+            diversions[path] = undo.enter_context(closing(_Diversion(path)))
+        opened = real_open(file, mode.replace("w", "a"), *arguments, **named)
+        # A compressed file begins with a header, without which its later rows could not be read.
+        diversions[path].add(opened, has_header="b" in mode)
+        return opened
 
     with ExitStack() as undo:
         undo.callback(is_over.set)
         for each in (file for file in files if not file.closed):
-            undo.enter_context(_diverted(each))
+            undo.enter_context(closing(_Diversion(Path(each.name)))).add(each)
         for module in (io, builtins):
             undo.callback(setattr, module, "open", vars(module)["open"])
             vars(module)["open"] = open_muted
         yield
 
 
-@contextmanager
-def _diverted(file: IO[Any], *, is_new: bool = False) -> Iterator[IO[Any]]:
-    """Let it write to a temporary file, which the script can also sync and read.
+class _Diversion:
+    """Lets the handles of one path write to a temporary file, which the script can also sync and read."""
 
-    A new one that stays open is set up for good, and keeps its first lines.
-    """
-    file.flush()
-    with tempfile.TemporaryFile() as stand_in, io.FileIO(os.dup(file.fileno()), "a") as real:
-        if file.readable():
-            stand_in.write(Path(file.name).read_bytes())
-            stand_in.flush()
-        os.dup2(stand_in.fileno(), file.fileno(), inheritable=False)
-        try:
-            yield file
-        finally:
-            if not file.closed:
+    def __init__(self, path: Path) -> None:
+        self._path, self._is_new = path, not path.exists()
+        self._has_header = self._is_new
+        """Whether the script needs what it has written, if it keeps the file open."""
+        self._own = ExitStack()
+        self._stand_in = self._own.enter_context(io.FileIO(_temporary_descriptor(), "r+"))
+        self._handles: list[tuple[IO[Any], io.FileIO]] = []
+        self._start = 0
+
+    def add(self, file: IO[Any], *, has_header: bool = False) -> None:
+        file.flush()
+        if file.readable() and not self._handles:
+            self._start = self._stand_in.write(self._path.read_bytes())
+        self._has_header |= has_header
+        self._handles.append((file, self._own.enter_context(io.FileIO(os.dup(file.fileno()), "a"))))
+        os.dup2(self._stand_in.fileno(), file.fileno(), inheritable=False)
+
+    def close(self) -> None:
+        with self._own:
+            kept = [(file, real) for file, real in self._handles if not file.closed]
+            for file, real in kept:
                 file.flush()
                 os.dup2(real.fileno(), file.fileno(), inheritable=False)
-                stand_in.seek(0)
-                real.write(stand_in.read() if is_new else b"")
+            if kept and self._has_header:
+                self._stand_in.seek(self._start)
+                kept[0][1].write(self._stand_in.readall())
+            elif self._is_new and self._path.is_file() and not self._path.stat().st_size:
+                # The script may write a first line only if the file is not there.
+                self._path.unlink(missing_ok=True)
 
 
-def _remove_if_unused(path: Path, files: Iterable[IO[Any]]) -> None:
-    """The script may write a first line only if the file is not there."""
-    if all(each.closed for each in files) and path.is_file() and not path.stat().st_size:
-        path.unlink(missing_ok=True)
+def _temporary_descriptor() -> int:
+    with tempfile.TemporaryFile() as file:
+        return os.dup(file.fileno())
 
 
 def emptied_name(file: IO[Any]) -> str:

@@ -125,6 +125,8 @@ class _Walk(StatementWalk):
         self._running = {(each.f_code.co_filename, each.f_lineno) for each in script_frames(with_trainer=True)}
         """The lines that ask for the batch."""
         self._has_saved = self._is_after_loop = False
+        self._fed: set[int] = set()
+        """The ids of the modules that the script calls before its step."""
         self._modes: list[tuple[str, int, Sources]] = []
         """The calls of ``train`` and ``eval``, each with the id of its module and its conditions."""
 
@@ -149,8 +151,8 @@ class _Walk(StatementWalk):
         self._run(loop.body)
         trained = {module for name, module, _ in self._modes if name == "train"}
         for _, module, conditions in self._modes:
-            # It stays in eval mode, so that was no evaluation.
-            self._round.configuring |= frozenset() if module in trained else conditions
+            # The loss then has it in eval mode, so that was no evaluation.
+            self._round.configuring |= conditions if module in self._fed - trained else frozenset()
         self._values, self._around, self._passed = {}, frozenset([Origin.FIRST]), frozenset()
         self._lines_left = MOST_LINES
         self._enter(Traced(known=evaluate), [], {})
@@ -281,6 +283,8 @@ class _Walk(StatementWalk):
         if any(each.is_part for each in values):
             sources |= {Origin.MEASURE}
         is_passing = Origin.STEPPED in self._conditions and (self._is_in_library or _is_passing(name, receiver, given))
+        if opened_path(call, "w"):
+            self._round.emptying |= self._conditions
         if name in ("train", "eval") and receiver and not self._is_in_library:
             self._modes.append((name, id(receiver.known), self._conditions))
         if configures(name) and not is_passing:
@@ -381,6 +385,7 @@ class _Walk(StatementWalk):
         modules = self._modules(model.known, model.variable.path if model.variable else "model")
         # The walk does not enter torch's modules, which read settings such as that of a dropout.
         ids = {id(each.known) for each in modules}
+        self._fed |= set() if self._has_stepped else ids
         found |= as_tested(sources_of(self._read(each) for each in self._changing or () if id(each.owner) in ids))
         for own in modules:
             module, kind = own.known, type(own.known)
@@ -435,8 +440,8 @@ def _is_passing(name: str, receiver: Traced | None, given: Sequence[Traced]) -> 
     """Return whether a call belongs to an evaluation or a log, as ``model.eval()`` and ``x.to(device)`` do."""
     if name in ("train", "eval"):
         return not given
-    is_of_model = receiver is None or receiver.is_part or issubclass(type(receiver.known), torch.nn.Module)
-    return not is_of_model and (name == "to" or name.startswith(("set_postfix", "set_description")))
+    is_of_model = receiver is None or receiver.is_part or issubclass(type(receiver.known), torch.nn.Module | ModuleType)
+    return not is_of_model and (name == "to" or name.startswith("set_"))
 
 
 def _prints_to_file(call: ast.Call) -> bool:

@@ -2,8 +2,7 @@
 
 A *switch* is a guard such as ``last`` in ``if epoch != last:``, whose block does something that no state has, as to
 open a progress bar. So that block must run again in the middle of an epoch. If it also resets a count, it runs for a
-batch that is discarded, after which the state is loaded once more. That batch has the number of the last step, so the
-script sets up what it had then.
+batch that is discarded, after which the state is loaded once more.
 """
 
 from __future__ import annotations
@@ -30,9 +29,9 @@ class Switches:
         self._loaded[switch] = value
 
     def take_loaded(self) -> None:
-        """For a loop that has ended, whose blocks are not to run again."""
+        """For a loop that has ended, whose blocks are not to run again. A flag would claim a set-up that it lacks."""
         for each, value in self._loaded.items():
-            if each.write:
+            if each.write and type(value) is not bool:
                 each.write(value)
 
     @contextmanager

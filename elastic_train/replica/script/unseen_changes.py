@@ -125,9 +125,13 @@ class UnseenChanges:
     def begin_batch(self) -> None:
         self._batches += 1
         if self._batches == 1:
-            changed = ((path, name) for path, names in self._namespaces.changed() for name in names)
+            changed = (
+                (path, names) for path, names in self._namespaces.changed() if not self._only_counts(path, names)
+            )
             # A resume has loaded the others.
-            self._of_data = {each for each in changed if self._key_of(*each) not in self._found}
+            self._of_data = {
+                (at, name) for at, names in changed for name in names if self._key_of(at, name) not in self._found
+            }
 
     def end_batch(self, *, takes_back: bool) -> None:
         """``takes_back``: whether the batch is to be undone, for which all its changes must be known."""
@@ -226,6 +230,11 @@ class UnseenChanges:
                     self.guards.append(each)
                 self.taken_back[each.key] = each
         return key
+
+    def _only_counts(self, path: str, names: Iterable[str]) -> bool:
+        """Return whether those are numbers of one of the script's objects, as of a collator with a schedule."""
+        values, scope = self._namespaces.contents(path) or ({}, Variable)
+        return all(_is_number(values.get(each)) and is_of_script(class_of(scope(each).owner)) for each in names)
 
     def _may_be_filled(self, variable: Variable) -> bool:
         """Return whether a function that the walk has not entered assigns to its entries."""

@@ -92,7 +92,7 @@ def test_one_that_also_sets_up_is_refused(set_up, result_of):
     body = f"if step // 5 != last: last, n = step // 5, 0; {set_up}\nn += 1; use(bar)"
 
     with pytest.raises(ConfigError, match=r"resets `n` after its step, in the block that changes `last`"):
-        result_of(lines("last, n, bar = -1, 0, None", body, top="scale = n"))
+        result_of(lines("last, n, bar = -1, 0, None", body, top="scale = n + model(torch.zeros(2).double())"))
 
 
 def test_the_first_batch_within_an_epoch_is_read_as_the_script_has_set_that_up(result_of):
@@ -131,7 +131,8 @@ def test_a_joiner_whose_first_batch_was_of_the_next_epoch_still_begins_that(test
 def test_a_file_that_the_discarded_batch_begins_is_kept_only_if_it_stays_open(stays_open, tmp_path):
     with ExitStack() as later:
         with muted([]):
-            (tmp_path / "log").open("a").close()
+            with (tmp_path / "log").open("a") as first:
+                first.write("head ")
             file = later.enter_context((tmp_path / "log").open("a"))
             file.write(f"{(tmp_path / 'log').stat().st_size} ")
             if not stays_open:
@@ -139,10 +140,40 @@ def test_a_file_that_the_discarded_batch_begins_is_kept_only_if_it_stays_open(st
         if stays_open:
             file.write("later")
 
-    assert [each.read_text() for each in tmp_path.iterdir()] == ["0 later"] * stays_open
+    assert [each.read_text() for each in tmp_path.iterdir()] == ["head 0 later"] * stays_open
 
 
 def test_after_a_finished_loop_a_switch_is_as_that_has_left_it(result_of):
     before, top = BLOCKS["a bar"]
 
     assert result_of(lines(before, top=top, after="results.extend([last, n])"), restart=STEPS)[2] == [2, 4]
+
+
+@pytest.mark.parametrize("restart", [RESTART, 8], ids=["within an epoch", "at its end"])
+def test_a_file_that_each_epoch_opens_with_w_keeps_its_rows(restart, result_of, tmp_path, monkeypatch):
+    top = (
+        f"if {EPOCH} != last: last = {EPOCH}; log = sys.files.enter_context(open(out.parent / f'{{last}}.csv', 'w', 1))"
+    )
+
+    with ExitStack() as files:
+        monkeypatch.setattr(sys, "files", files, raising=False)
+        result_of(lines("last, log = -1, None", "print(step, file=log)", top=top), restart=restart)
+
+    rows = [row for each in sorted(tmp_path.glob("*.csv")) for row in each.read_text().split()]
+    assert rows == [str(step) for step in range(1, STEPS + 1)]
+
+
+@pytest.mark.parametrize("restart", [RESTART, 8], ids=["within an epoch", "at its end"])
+def test_the_discarded_batch_leaves_the_saves_of_earlier_steps_alone(restart, result_of):
+    before, top = BLOCKS["a bar"]
+    text = lines(before, top=top + "\nif run.step_number % 2 == 0: torch.save(n, out / str(run.step_number))")
+
+    assert result_of(text, restart=restart) == result_of(text)
+
+
+def test_an_evaluation_of_another_module_sets_nothing_up(result_of):
+    body = "total += step\nif step // 4 != last:\n"
+    body += "    last = step // 4; other.eval(); torch.save(total, out / str(last)); total = 0"
+    text = lines("last, total, other = 0, 0, torch.nn.Dropout()", body)
+
+    assert result_of(text, restart=RESTART) == result_of(text)

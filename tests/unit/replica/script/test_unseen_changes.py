@@ -41,6 +41,11 @@ CHANGED = {
         "list(map(put, [step]))",
         top="scale = bank[:99].sum()",
     ),
+    "a collator's count": lines(
+        CALLBACK.format("self.n += 1; return self.n"),
+        top="scale = _",
+        header="_ in run.batches(range(50), 2, collate_fn=callback)",
+    ),
     "a bank's data": lines(
         "bank = torch.zeros(99_999)\nput = lambda x: bank.data[7].add_(x)", "put(step)", top="scale = bank.sum()"
     ),
