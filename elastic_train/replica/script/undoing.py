@@ -158,6 +158,8 @@ class CarefulUndo:
         self._after_step = Undo(), Undo()
         """As those two, from when ``run.step`` returned false."""
         self._variables: Collection[Variable] = ()
+        self._familiar: Collection[Variable] = ()
+        """Those that the last batch had too. Of the others it is not known what is usual."""
         self._guards: list[Variable] = []
         self._sums: set[_Place] = {(each,) for each in sums}
         self._usual: set[_Place] = set()
@@ -170,7 +172,8 @@ class CarefulUndo:
         """Each sets a number so that the next batch comes to the value that the kept one had."""
 
     def begin_batch(self, variables: Collection[Variable], guards: Iterable[Variable]) -> None:
-        self._variables, self._guards = variables, list(guards if variables else ())
+        self._familiar, self._variables = self._variables, variables
+        self._guards = list(guards if variables else ())
         self._undo, self._of_guards = Undo(variables, self._rules), Undo(self._guards)
         for each in self._beginnings.values():
             each()
@@ -202,7 +205,7 @@ class CarefulUndo:
         usual = self._usual | self._sums
         is_usual = _are_among(changed, usual) and not (self._has_new_variables or self._of_guards.changed())
         since_step, guards_since_step = self._after_step
-        later = (each for each in since_step.changed() if each[0] in self._variables)
+        later = (each for each in since_step.changed() if each[0] in self._familiar)
         if takes_back and is_usual and not self._has_kept_batch:
             self._undo.apply()
         elif takes_back and _are_among(later, usual) and not guards_since_step.changed():

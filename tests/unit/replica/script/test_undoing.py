@@ -6,6 +6,8 @@ import pytest
 import torch
 
 from elastic_train.replica.script import unseen_changes
+from elastic_train.replica.script.scopes import Variable
+from elastic_train.replica.script.undoing import CarefulUndo, UndoRules
 from tests.support.restarted_scripts import CALLBACK, METER, METRIC_LOGGER, STEPS, TOP, lines
 
 COUNTED = {
@@ -278,3 +280,18 @@ def test_a_survivor_ends_as_with_one_batch_in_each_step(kind, run_as_launched, a
         return variables["model"].weight.tolist(), variables["results"]
 
     assert result(2) == result(1)
+
+
+def test_what_follows_the_step_is_taken_back_in_a_variable_that_the_last_batch_has_found():
+    own = {"n": 0}
+    variables, undo = [Variable("own", lambda: own)], CarefulUndo(UndoRules(), ())
+    undo.begin_batch([], [])
+    undo.end_batch(variables, takes_back=False)
+
+    undo.begin_batch(variables, [])
+    undo.before_step()
+    undo.after_no_step(variables)
+    own["n"] += 1
+    undo.end_batch(variables, takes_back=True)
+
+    assert own == {"n": 0}
