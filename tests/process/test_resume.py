@@ -65,7 +65,9 @@ def test_a_run_goes_on_with_other_replicas_and_ranks(launch: Launch) -> None:
     before = {record["step"]: record for record in first.metrics() if record["replica"] == 0}
     assert sorted(steps) == list(range(resumed_at + 1, STEPS + 1))
     assert all(steps[step]["lr"] == before[step]["lr"] for step in steps)
-    assert steps[resumed_at + 1]["loss"] < (before[1]["loss"] + before[resumed_at + 1]["loss"]) / 2
+    # The two ranks have the weights and the batches that the two replicas had.
+    losses = [record["loss"] for record in first.metrics() if record["step"] == resumed_at + 1]
+    assert steps[resumed_at + 1]["loss"] == pytest.approx(sum(losses) / 2, abs=0.002)
 
     # Both have read each of their samples once, the second beginning where the first had committed.
     (at_first, _), (at_end, optimizer_steps) = samples_and_steps(sound), samples_and_steps(checkpoints(second)[-1])
