@@ -108,8 +108,6 @@ class Round:
     """The variables that it hands to a save."""
     configuring: Sources = frozenset()
     """The conditions of what it does to the model and no state has, such as ``model.apply``."""
-    emptying: Sources = frozenset()
-    """Those under which it opens a file with "w"."""
     written: set[Variable] = field(default_factory=set)
     """Those that it writes whole into a file, or from which the lines after the loop write one."""
     logged: set[Variable] = field(default_factory=set)

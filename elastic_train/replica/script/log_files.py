@@ -21,6 +21,7 @@ from elastic_train.replica.script.source_walk import name_of
 from elastic_train.replica.script.variables import attributes_of, script_frames
 
 _OF_FIRST = re.compile("is_first|rank|main|master")
+_OF_GZIP = b"\x1f\x8b"
 _CSV_WRITER = type(csv.writer(io.StringIO()))
 
 
@@ -37,22 +38,18 @@ def file_of(value: Any) -> IO[Any] | None:
 
 @contextmanager
 def muted(files: Iterable[IO[Any]]) -> Iterator[None]:
-    """Drop what this thread writes to these files, and to those that it opens with "a" or "w". None is emptied."""
+    """Drop what this thread adds to these files, and to those that it opens with "a"."""
     real_open, thread, is_over = io.open, runtime.current_thread(), runtime.Event()
     diversions: dict[Path, _Diversion] = {}
 
     def open_muted(file: Any, mode: str = "r", *arguments: Any, **named: Any) -> IO[Any]:
         # A module that is imported now may keep this function.
-        is_own = runtime.current_thread() is thread and not is_over.is_set() and not isinstance(file, int)
-        path = Path(os.fsdecode(file)).absolute() if is_own else Path()
-        writes_anew = "w" in mode and "+" not in mode and path.is_file()
-        if not (is_own and ("a" in mode or writes_anew)):
+        if "a" not in mode or isinstance(file, int) or runtime.current_thread() is not thread or is_over.is_set():
             return real_open(file, mode, *arguments, **named)
+        path = Path(os.fsdecode(file)).absolute()
         if path not in diversions:
             diversions[path] = undo.enter_context(closing(_Diversion(path)))
-        opened = real_open(file, mode.replace("w", "a"), *arguments, **named)
-        # A compressed file begins with a header, without which its later rows could not be read.
-        diversions[path].add(opened, has_header="b" in mode)
+        diversions[path].add(opened := real_open(file, mode, *arguments, **named))
         return opened
 
     with ExitStack() as undo:
@@ -70,18 +67,15 @@ class _Diversion:
 
     def __init__(self, path: Path) -> None:
         self._path, self._is_new = path, not path.exists()
-        self._has_header = self._is_new
-        """Whether the script needs what it has written, if it keeps the file open."""
         self._own = ExitStack()
         self._stand_in = self._own.enter_context(io.FileIO(_temporary_descriptor(), "r+"))
         self._handles: list[tuple[IO[Any], io.FileIO]] = []
         self._start = 0
 
-    def add(self, file: IO[Any], *, has_header: bool = False) -> None:
+    def add(self, file: IO[Any]) -> None:
         file.flush()
         if file.readable() and not self._handles:
             self._start = self._stand_in.write(self._path.read_bytes())
-        self._has_header |= has_header
         self._handles.append((file, self._own.enter_context(io.FileIO(os.dup(file.fileno()), "a"))))
         os.dup2(self._stand_in.fileno(), file.fileno(), inheritable=False)
 
@@ -91,9 +85,11 @@ class _Diversion:
             for file, real in kept:
                 file.flush()
                 os.dup2(real.fileno(), file.fileno(), inheritable=False)
-            if kept and self._has_header:
-                self._stand_in.seek(self._start)
-                kept[0][1].write(self._stand_in.readall())
+            self._stand_in.seek(self._start)
+            written = self._stand_in.readall()
+            # A file that stays open needs its first line, or gzip's header.
+            if kept and (self._is_new or written.startswith(_OF_GZIP)):
+                kept[0][1].write(written)
             elif self._is_new and self._path.is_file() and not self._path.stat().st_size:
                 # The script may write a first line only if the file is not there.
                 self._path.unlink(missing_ok=True)

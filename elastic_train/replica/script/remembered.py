@@ -102,7 +102,6 @@ class Remembered:
         self._switches = {each.path: each for each in own}
         reset = (each for switch in own for each in choice.controlled_by(switch))
         self._resets = any(each.path in self._variables or choice.travels(each) for each in reset)
-        self._resets |= not _variables_in(loop.emptying).isdisjoint(own)
         self.switches = Switches()
         self.has_loaded = False
         """The script's loop takes it back, once it has looked at the ``switches``."""

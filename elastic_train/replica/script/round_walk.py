@@ -283,8 +283,6 @@ class _Walk(StatementWalk):
         if any(each.is_part for each in values):
             sources |= {Origin.MEASURE}
         is_passing = Origin.STEPPED in self._conditions and (self._is_in_library or _is_passing(name, receiver, given))
-        if opened_path(call, "w"):
-            self._round.emptying |= self._conditions
         if name in ("train", "eval") and receiver and not self._is_in_library:
             self._modes.append((name, id(receiver.known), self._conditions))
         if configures(name) and not is_passing:

@@ -1,7 +1,9 @@
 """A block that sets up each epoch runs again after a restart, and still resets its counts only once."""
 
+import gzip
 import sys
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
@@ -149,18 +151,29 @@ def test_after_a_finished_loop_a_switch_is_as_that_has_left_it(result_of):
     assert result_of(lines(before, top=top, after="results.extend([last, n])"), restart=STEPS)[2] == [2, 4]
 
 
-@pytest.mark.parametrize("restart", [RESTART, 8], ids=["within an epoch", "at its end"])
-def test_a_file_that_each_epoch_opens_with_w_keeps_its_rows(restart, result_of, tmp_path, monkeypatch):
-    top = (
-        f"if {EPOCH} != last: last = {EPOCH}; log = sys.files.enter_context(open(out.parent / f'{{last}}.csv', 'w', 1))"
-    )
+def test_a_file_that_is_written_whole_while_logs_are_muted_has_its_content(tmp_path):
+    (path := tmp_path / "temporary").touch()
 
-    with ExitStack() as files:
-        monkeypatch.setattr(sys, "files", files, raising=False)
-        result_of(lines("last, log = -1, None", "print(step, file=log)", top=top), restart=restart)
+    with muted([]):
+        path.write_text("whole")
+        path.replace(tmp_path / "saved")
 
-    rows = [row for each in sorted(tmp_path.glob("*.csv")) for row in each.read_text().split()]
-    assert rows == [str(step) for step in range(1, STEPS + 1)]
+    assert (tmp_path / "saved").read_text() == "whole"
+
+
+@pytest.mark.parametrize(("opened", "expected"), [(Path.open, b"ac"), (gzip.open, b"abc")], ids=["plain", "gzip"])
+def test_a_binary_log_that_stays_open_can_still_be_read(opened, expected, tmp_path):
+    with opened(path := tmp_path / "log", "ab") as file:
+        file.write(b"a")
+
+    with ExitStack() as later:
+        with muted([]):
+            file = later.enter_context(opened(path, "ab"))
+            file.write(b"b")
+        file.write(b"c")
+
+    with opened(path, "rb") as file:
+        assert file.read() == expected
 
 
 @pytest.mark.parametrize("restart", [RESTART, 8], ids=["within an epoch", "at its end"])
